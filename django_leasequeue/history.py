@@ -13,8 +13,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from django.db.models import F, QuerySet, TextField
-from django.db.models.functions import Left
+from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -29,7 +28,13 @@ from django_leasequeue.jobs.causes import (
     truncate_to_first_line,
 )
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.states import Status
+from django_leasequeue.jobs.step_reports import (
+    MAX_STEP_RESULT_CHARS,
+    get_loop_counts,
+    get_steps_with_result_prefix,
+    remove_kind_prefix,
+)
+from django_leasequeue.states import Status, StepKind
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.redaction import Redaction
 from django_leasequeue.time_formats import (
@@ -39,23 +44,17 @@ from django_leasequeue.time_formats import (
 )
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job, Step
+    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
+    from django_leasequeue.models import Job
 
     class JobWithReadTime(Job):
         """For type checkers: a Job annotated with the database's time when it was read."""
 
         read_at: datetime
 
-    class StepWithResultPrefix(Step):
-        """For type checkers: a Step annotated with the first characters of its result."""
 
-        result_prefix: str | None
-
-
-# The timeline shows at most this many of the newest steps, and this many characters of
-# each step's result.
+# The timeline shows at most this many of the newest steps.
 MAX_TIMELINE_STEPS = 100
-MAX_STEP_RESULT_CHARS = 1_000
 # Even without a delay, `run_at` can be slightly later than `created_at`. A difference
 # below this threshold isn't shown as a delay.
 _MIN_DISPLAYED_DELAY = timedelta(milliseconds=100)
@@ -73,6 +72,14 @@ class Kind(StrEnum):
     MORE_CLAIMS = "more_claims"
     STEP = "step"
     MORE_STEPS = "more_steps"
+    LOOP_BEGAN = "loop_began"
+    LOOP_ENDED = "loop_ended"
+    SLEEP_BEGAN = "sleep_began"
+    SLEEP_ENDED = "sleep_ended"
+    WAIT_BEGAN = "wait_began"
+    SIGNALLED = "signalled"
+    SIGNAL_RECEIVED = "signal_received"
+    WAIT_TIMED_OUT = "wait_timed_out"
     PROGRESS = "progress"
     ATTEMPT_FAILED = "attempt_failed"
     WORKER_LOST = "worker_lost"
@@ -145,7 +152,7 @@ def load_timeline(rows: QuerySet[Job], pk: int) -> list[Event]:
 
 
 def load_recent_steps(job: Job) -> list[StepWithResultPrefix]:
-    """Return the job's most recently completed steps, newest first.
+    """Return the job's most recent steps of all kinds, newest first.
 
     Steps from before a manual retry are included. One step more than MAX_TIMELINE_STEPS
     is read, so that the caller can tell whether there are more.
@@ -153,14 +160,10 @@ def load_recent_steps(job: Job) -> list[StepWithResultPrefix]:
     Results can be large, so only the start of each result's JSON is loaded, as
     `result_prefix`.
     """
-    if not job.claims:
+    if not job.claims and not events.may_have_been_signalled(job.events):
         return []
-    head = Left(F("result"), MAX_STEP_RESULT_CHARS + 1, output_field=TextField())
-    steps = job.steps.using(job._state.db).annotate(result_prefix=head).defer("result")
-    return cast(
-        "list[StepWithResultPrefix]",
-        list(steps.order_by("-id")[: MAX_TIMELINE_STEPS + 1]),
-    )
+    steps = get_steps_with_result_prefix(job).order_by("-id")
+    return list(steps[: MAX_TIMELINE_STEPS + 1])
 
 
 def format_step_result(
@@ -336,6 +339,8 @@ def _iter_stored_events(job: Job) -> Iterator[Event]:
             yield Event(
                 at, Kind(kind), message_template, str(data.get("reason", "")), data
             )
+        elif kind == events.SIGNALLED:
+            yield _build_signalled_event(at, data.get("name"), data.get("by"))
         elif kind == events.UNBLOCKED:
             yield Event(
                 at, Kind.UNBLOCKED, _("The jobs that it follows have finished.")
@@ -629,6 +634,9 @@ def _iter_step_events(
     if len(step_rows) > MAX_TIMELINE_STEPS:
         yield Event(None, Kind.MORE_STEPS, _("Earlier steps are not shown."))
     for step in reversed(step_rows[:MAX_TIMELINE_STEPS]):
+        if step.kind is not None:
+            yield from _iter_long_step_events(job, step, format_result)
+            continue
         names = ("name", "round", "attempt", "worker", "seconds")
         data = {name: getattr(step, name) for name in names}
         message_template = _("Step “%(name)s” completed in %(seconds)s seconds.")
@@ -644,6 +652,76 @@ def _iter_step_events(
             format_result(step),
             data,
         )
+
+
+def _iter_long_step_events(
+    job: Job,
+    step: StepWithResultPrefix,
+    format_result: Callable[[StepWithResultPrefix], str],
+) -> Iterator[Event]:
+    """Yield the beginning and the end of a loop, a sleep or a wait for a signal."""
+    name, began_at, ended_at = (
+        remove_kind_prefix(step.name),
+        step.recorded_at,
+        step.ended_at,
+    )
+    data: dict[str, Any] = {"name": name, "round": step.round}
+    data |= (
+        get_loop_counts(step) if step.kind == StepKind.LOOP else {"until": step.wake_at}
+    )
+    params = {
+        **data,
+        "until": step.wake_at and format_local_time(step.wake_at),
+        "span": format_run_duration(step.seconds),
+    }
+
+    def build(at: datetime, kind: Kind, template: str, detail: str = "") -> Event:
+        return Event(at, kind, Sentence(template, params), detail, dict(data))
+
+    if step.kind == StepKind.LOOP and ended_at:
+        yield build(began_at, Kind.LOOP_BEGAN, _("Loop “%(name)s” began."))
+        template = _("Loop “%(name)s” ended with %(done)s done. Duration: %(span)s.")
+        yield build(ended_at, Kind.LOOP_ENDED, template)
+    elif step.kind == StepKind.LOOP:
+        template = _("Loop “%(name)s” began, and has reached %(done)s of %(total)s.")
+        yield build(began_at, Kind.LOOP_BEGAN, template)
+    elif step.kind == StepKind.SLEEP:
+        template = _("Sleep “%(name)s” began, to last until %(until)s.")
+        yield build(began_at, Kind.SLEEP_BEGAN, template)
+        if ended_at:
+            yield build(ended_at, Kind.SLEEP_ENDED, _("Sleep “%(name)s” ended."))
+    elif step.kind == StepKind.SIGNAL:
+        if step.wake_at:
+            template = _("Began to wait for the signal “%(name)s”, until %(until)s.")
+            yield build(began_at, Kind.WAIT_BEGAN, template)
+        if step.signalled_at and not _has_signalled_event(job, name):
+            yield _build_signalled_event(step.signalled_at, name)
+        if ended_at and step.signalled_at:
+            template = _("Signal “%(name)s” received.")
+            yield build(ended_at, Kind.SIGNAL_RECEIVED, template, format_result(step))
+        elif ended_at:
+            template = _("The wait for the signal “%(name)s” timed out.")
+            yield build(ended_at, Kind.WAIT_TIMED_OUT, template)
+
+
+def _has_signalled_event(job: Job, name: str) -> bool:
+    """Return whether the `events` column, which drops old entries, still has the signal."""
+    return any(
+        entry["kind"] == events.SIGNALLED and entry.get("name") == name
+        for entry in events.parse_events(job.events)
+    )
+
+
+def _build_signalled_event(
+    at: datetime | None, name: object, by: object = None
+) -> Event:
+    data = {"name": name, "by": by}
+    template = (
+        _("Signal “%(name)s” sent by %(by)s.") if by else _("Signal “%(name)s” sent.")
+    )
+    return Event(
+        at, Kind.SIGNALLED, Sentence(template, data), data=_without_none_values(data)
+    )
 
 
 def _iter_progress_events(job: Job) -> Iterator[Event]:

@@ -85,7 +85,8 @@ def get_ids_by_outcome(result: Any) -> JobIdsByOutcome:
 
 
 def _is_delayed(job: AnnotatedJob) -> bool:
-    return job.run_at > job.read_at
+    # A job in a sleep or a wait for a signal would only go back to it.
+    return job.run_at > job.read_at and job.current_wait is None
 
 
 def _no_longer_blocks_duplicates(job: AnnotatedJob) -> bool:

@@ -16,7 +16,7 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import flatten_fieldsets, quote
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db import DatabaseError, router
+from django.db import DatabaseError, connections, router, transaction
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest
 from django.urls import URLPattern, reverse
@@ -257,6 +257,13 @@ class AdminUrlBuilder:
         return reverse(name, args=[quote(pk)])
 
 
+def never_atomic(view: Callable[..., Any]) -> Callable[..., Any]:
+    """Exempt a view from ATOMIC_REQUESTS on every database."""
+    for alias in connections:
+        view = transaction.non_atomic_requests(using=alias)(view)
+    return view
+
+
 def get_admin_user_label(request: HttpRequest) -> str:
     """Return the "admin: <username>" string that records who made a change."""
     return f"admin: {request.user.get_username()}"
@@ -269,10 +276,12 @@ def user_has_perm(request: HttpRequest, permission: str) -> bool:
 
 
 if TYPE_CHECKING:
-    from django_leasequeue.history import JobWithReadTime, StepWithResultPrefix
+    from django_leasequeue.history import JobWithReadTime
+    from django_leasequeue.jobs.obstacles import JobWithCurrentWait
+    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
     from django_leasequeue.tasks.redaction import Redaction
 
-    class AnnotatedJob(JobWithReadTime):
+    class AnnotatedJob(JobWithReadTime, JobWithCurrentWait):
         """A Job with the attributes that the admin adds to it. For type checking only."""
 
         user_can_view_data: bool

@@ -7,7 +7,7 @@ changed. `action_descriptions` defines the individual actions.
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -51,7 +51,7 @@ from django_leasequeue.admin.base import (
 from django_leasequeue.admin.cause_descriptions import describe_selected_causes
 from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.admin.job_search import MAX_JOB_ID
-from django_leasequeue.jobs import retry
+from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.error_filter import ErrorFilter
 from django_leasequeue.models import Job
@@ -202,7 +202,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
             queryset = self.get_queryset(request).filter(pk__in=selected_ids)
         changelist = getattr(queryset, "changelist", None)
-        columns = ("pk", "status", "claims", "task", "queue")
+        columns = ("pk", "status", "claims", "task", "queue", "current_wait")
         rows = list(
             queryset.values_list(*columns, named=True)[: MAX_JOBS_PER_ACTION + 1]
         )
@@ -378,6 +378,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 for status in order
             ],
             "changeable_count": len(changeable_ids),
+            "suspended_warning": job_action is RUN_NOW_ACTION
+            and _get_suspended_jobs_warning(jobs_by_id.values()),
             "form": form,
             "truncated_count": len(jobs_by_id) if is_truncated else None,
             "is_partial": is_partial,
@@ -432,6 +434,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         such as "cancelled".
         """
         results: JobIdsByOutcome = {}
+        rescheduled: list[Job] = []
         alias = router.db_for_write(Job)
         options = {} if form is None else form.changes
         if job_action.skips_jobs_restarted_since_page_load:
@@ -472,7 +475,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 results.setdefault(outcome, {}).update(outcome_ids)
                 changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
                 self._log_changed_jobs(request, job_action, outcome, changed)
+                if actions.only_reschedules(outcome, options):
+                    rescheduled += changed
         self._show_result_messages(request, job_action, results)
+        if warning := _get_suspended_jobs_warning(rescheduled):
+            self.message_user(request, warning, messages.WARNING)
         if "retried" in results and "refused" not in results:
             cancelled = followers.get_dependents_still_cancelled(
                 table, results["retried"]
@@ -534,6 +541,16 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
 def _get_action_url_name(job_action: JobAction) -> str:
     return f"leasequeue_job_{job_action.name}"
+
+
+def _get_suspended_jobs_warning(jobs: Iterable[Any]) -> str:
+    """Return a warning about the jobs that are in a sleep or wait, or "" if there are none."""
+    ids = dict.fromkeys(job.pk for job in jobs if job.current_wait is not None)
+    text = _(
+        "A new due time doesn't end a sleep or a wait for a signal. If these jobs run early, "
+        "they go back to waiting: %(jobs)s."
+    )
+    return text % {"jobs": _format_job_ids(ids)} if ids else ""
 
 
 def _build_claim_counts_hidden_field(

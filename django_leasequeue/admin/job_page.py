@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
@@ -38,15 +38,23 @@ from django_leasequeue.dedup import (
     holds_dedup_id,
     job_has_expired,
 )
-from django_leasequeue.history import MAX_STEP_RESULT_CHARS
 from django_leasequeue.jobs.causes import JobDiagnostics
 from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.jobs.step_reports import (
+    MAX_STEP_RESULT_CHARS,
+    describe_step_state,
+    is_unreceived_signal,
+    remove_kind_prefix,
+)
 from django_leasequeue.jobs.stored_logs import LOG_KEYS
 from django_leasequeue.jobs.why import explain_job
 from django_leasequeue.models import GroupWait, Job, Schedule, Step
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import dependencies
+
+if TYPE_CHECKING:
+    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
 
 # Keys of an error entry that get special formatting. Any other keys are shown as JSON,
 # since another program may have written the entry.
@@ -70,6 +78,11 @@ MAX_SHOWN_STEPS = history.MAX_TIMELINE_STEPS
 # of a group are counted, newest first. MAX_LINKED_JOBS is how many jobs are linked on
 # each line.
 MAX_COUNTED_JOBS, MAX_LINKED_JOBS = 1_000, 10
+_STEP_KIND_LABELS: dict[str | None, Any] = {
+    StepKind.LOOP: gettext_lazy("loop"),
+    StepKind.SLEEP: gettext_lazy("sleep"),
+    StepKind.SIGNAL: gettext_lazy("signal"),
+}
 # Matches the value of "at", "started_at" or "run_at" in the JSON of an event.
 _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
 
@@ -287,16 +300,36 @@ def steps(job: AnnotatedJob) -> Any:
     round_steps = get_current_round_steps(job)
     if not round_steps:
         return EMPTY_VALUE_DISPLAY
+    rows = [_build_step_row(job, step) for step in reversed(round_steps)]
+    context = {
+        "steps": rows,
+        "truncated_count": len(rows) if _has_unshown_steps(job) else None,
+    }
+    return render_to_string("admin/leasequeue/steps.html", context)
+
+
+@admin.display(description=gettext_lazy("Loops, sleeps and signals"))
+def long_steps(job: AnnotatedJob) -> str:
+    """Render the job's loops, sleeps and signals as a table, oldest first."""
     rows = [
-        _build_step_row(job, step) for step in reversed(round_steps[:MAX_SHOWN_STEPS])
+        {
+            "kind": _STEP_KIND_LABELS.get(step.kind, step.kind),
+            "name": remove_kind_prefix(step.name),
+            "state": describe_step_state(step, job, job.read_at),
+            "value": get_step_result_preview(job, step),
+        }
+        for step in reversed(get_current_long_steps(job))
     ]
     context = {
         "steps": rows,
-        "truncated_count": MAX_SHOWN_STEPS
-        if len(round_steps) > MAX_SHOWN_STEPS
-        else None,
+        "truncated_count": MAX_SHOWN_STEPS if _has_unshown_steps(job) else None,
     }
-    return render_to_string("admin/leasequeue/steps.html", context)
+    return render_to_string("admin/leasequeue/long_steps.html", context)
+
+
+def _has_unshown_steps(job: AnnotatedJob) -> bool:
+    older = get_recent_steps(job)[MAX_SHOWN_STEPS:]
+    return any(step.round == job.round for step in older)
 
 
 def _build_step_row(job: AnnotatedJob, step: Any) -> dict[str, Any]:
@@ -311,17 +344,24 @@ def _build_step_row(job: AnnotatedJob, step: Any) -> dict[str, Any]:
 
 
 def get_current_round_steps(job: AnnotatedJob) -> list[Step]:
-    """Return the job's steps, except those from before it was last rerun or manually retried.
-
-    The newest step comes first. At most MAX_SHOWN_STEPS + 1 steps are returned.
-    """
-    return [step for step in get_recent_steps(job) if step.round == job.round]
+    """Return the newest ordinary steps since the job was last rerun or manually retried."""
+    newest = get_recent_steps(job)[:MAX_SHOWN_STEPS]
+    return [step for step in newest if step.round == job.round and not step.kind]
 
 
-def get_recent_steps(job: AnnotatedJob) -> list["history.StepWithResultPrefix"]:
+def get_current_long_steps(job: AnnotatedJob) -> list["StepWithResultPrefix"]:
+    """Return the newest loops, sleeps and signals that count in the job's current round."""
+    return [
+        step
+        for step in get_recent_steps(job)[:MAX_SHOWN_STEPS]
+        if step.kind and (step.round == job.round or is_unreceived_signal(step))
+    ]
+
+
+def get_recent_steps(job: AnnotatedJob) -> list["StepWithResultPrefix"]:
     """Return the job's most recent steps, including those from before a rerun or manual retry.
 
-    The result is cached on the instance. No query is made for a job that has never run.
+    The result is cached on the instance.
     """
     cached = job.__dict__.get("recent_steps_cache")
     if cached is None:

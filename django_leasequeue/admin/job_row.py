@@ -25,6 +25,7 @@ from django_leasequeue.jobs.obstacles import (
     get_time_job_became_ready,
     is_retrying,
 )
+from django_leasequeue.jobs.step_reports import remove_kind_prefix
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
@@ -147,6 +148,8 @@ def _iter_state_details(job: AnnotatedJob) -> Iterator[str]:
             yield display.render_link(url, _("%s (alive)") % job.worker)
         if job.cancel_requested_at is not None:
             yield display.render_clipped(_("cancel requested"), "leasequeue-cancelled")
+    elif job.current_wait is not None:
+        yield display.render_clipped(remove_kind_prefix(job.current_wait))
     elif Obstacle.NO_FREE_SLOT in obstacles:
         yield display.render_clipped(f"{_('concurrency key')} {job.concurrency_key}")
     if Obstacle.QUEUE_PAUSED in obstacles:

@@ -49,9 +49,14 @@ from django_leasequeue.admin.job_page import (
     timeline,
 )
 from django_leasequeue.admin.job_resume import JobResumeAdmin
+from django_leasequeue.admin.signal_page import SignalPageAdmin
 from django_leasequeue.admin.stack_page import StackPageAdmin
 from django_leasequeue.admin.task_pages import TaskPagesAdmin
 from django_leasequeue.admin.workflow_page import WorkflowPageAdmin
+from django_leasequeue.jobs.step_reports import (
+    current_wait_expression,
+    has_open_steps_expression,
+)
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
 from django_leasequeue.states import AWAITING_GROUP_STATES
@@ -63,6 +68,7 @@ QUEUE_FIELD = display.make_row_display(Job, "queue", job_row.render_queue)
 ERRORS_FIELD = display.make_field_display(Job, "errors", render_errors)
 EVENTS_FIELD = display.make_field_display(Job, "events", job_page.render_events)
 STEPS_FIELD: Any = steps
+LONG_STEPS_FIELD: Any = job_page.long_steps
 TIMELINE_FIELD: Any = timeline
 _DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
 # A job's page leaves out the fields that are empty. Each field name maps to the model
@@ -113,6 +119,7 @@ class JobAdmin(
     DispatchPageAdmin,
     StackPageAdmin,
     JobResumeAdmin,
+    SignalPageAdmin,
 ):
     """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 
@@ -194,6 +201,7 @@ class JobAdmin(
         ),
         fieldset(_("Timeline"), TIMELINE_FIELD),
         fieldset(_("Steps"), STEPS_FIELD),
+        fieldset(_("Loops, sleeps and signals"), LONG_STEPS_FIELD),
         fieldset(
             _("Dedup"),
             (*_make_text_displays(*_DEDUP_ID_COLUMNS), "dedup_holder"),
@@ -240,8 +248,9 @@ class JobAdmin(
         css = {"all": ["leasequeue/lists.css", "leasequeue/job_list.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the jobs. On a job's page, annotate them with `has_dependencies`."""
+        """Return the jobs. On a job's page, annotate which related rows exist."""
         rows = super().get_queryset(request)
+        rows = rows.annotate(current_wait=current_wait_expression())
         match = request.resolver_match
         if match is None or match.url_name != "leasequeue_job_change":
             return rows
@@ -249,7 +258,9 @@ class JobAdmin(
             dependencies.has_dependents_condition(rows)
         )
         return rows.annotate(
-            has_dependencies=linked, is_in_workflow=is_in_workflow_condition(rows)
+            has_dependencies=linked,
+            is_in_workflow=is_in_workflow_condition(rows),
+            has_open_steps=has_open_steps_expression(),
         )
 
     def get_object(
@@ -286,6 +297,8 @@ class JobAdmin(
             optional["workflow"] = ()
         if not get_current_round_steps(obj):
             optional["steps"] = ()
+        if not job_page.get_current_long_steps(obj):
+            optional["long_steps"] = ()
         return list(display.omit_empty_fields(obj, fieldsets, optional))
 
     def get_search_results(

@@ -4,14 +4,14 @@ from typing import Any
 
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.db import connections, router, transaction
+from django.db import router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.base import ReadOnlyAdmin, never_atomic
 from django_leasequeue.admin.job_log import render_log
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import stack_requests
@@ -29,9 +29,7 @@ class StackPageAdmin(ReadOnlyAdmin):
         page = self.admin_site.admin_view(self.stack_page)
         # On SQLite, a transaction around the view would wait for the lock that the
         # hanging job may hold, or fail at once when it writes after reading.
-        for alias in connections:
-            page = transaction.non_atomic_requests(using=alias)(page)
-        url = path("<int:pk>/stack/", page, name="leasequeue_job_stack")
+        url = path("<int:pk>/stack/", never_atomic(page), name="leasequeue_job_stack")
         return [url, *super().get_urls()]
 
     def render_change_form(

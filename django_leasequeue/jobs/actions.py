@@ -7,7 +7,7 @@ and `manage.py jobs` offer them. This module only describes them. Methods of
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from typing import NamedTuple
 
 from django.utils.translation import gettext_noop
@@ -50,6 +50,19 @@ class Action(NamedTuple):
     def allowed_statuses(self) -> Set[str]:
         """The statuses in which a job can be changed by this action."""
         return STATUS_TRANSITIONS[self.method_name][0]
+
+
+def only_reschedules(outcome: str, options: Mapping[str, object]) -> bool:
+    """Return whether the jobs with this outcome got a new due time, and kept their steps.
+
+    `options` are the action's keyword arguments. New arguments restart a job.
+    """
+    given = {name for name, value in options.items() if value is not None}
+    return outcome == "made_due" or (
+        outcome == "changed"
+        and bool(given & {"delay", "run_at"})
+        and not given & {"args", "kwargs"}
+    )
 
 
 _LOCKED_MESSAGE = "another transaction has locked them or their dedup id; try again"

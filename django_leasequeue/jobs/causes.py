@@ -23,6 +23,10 @@ from django_leasequeue.jobs import events
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.jobs.step_reports import (
+    has_open_steps_expression,
+    load_open_steps,
+)
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import (
@@ -32,6 +36,7 @@ from django_leasequeue.time_formats import (
 )
 
 if TYPE_CHECKING:
+    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
     from django_leasequeue.models import Job, Queue, Worker
 
 # Maximum number of live workers to read when explaining why a job isn't running. If
@@ -78,6 +83,11 @@ class CauseKind(StrEnum):
     DUE_LATER = "due_later"
     RETRY_LATER = "retry_later"
     UNKNOWN_TASK = "unknown_task"
+    # The job has an unfinished sleep, wait or loop, or a signal that it hasn't received.
+    SLEEPING = "sleeping"
+    AWAITS_SIGNAL = "awaits_signal"
+    IN_LOOP = "in_loop"
+    SIGNAL_STORED = "signal_stored"
     # The job is waiting for a worker, its queue or other jobs.
     DATABASE_READ_ONLY = "read_only"
     QUEUE_PAUSED = "queue_paused"
@@ -129,7 +139,7 @@ class AvailableWorker(NamedTuple):
 class JobDiagnostics:
     """The data needed to explain a job's state.
 
-    The live workers and the pause state of the job's queue are loaded on first access.
+    The live workers, the pause of the job's queue and its open steps are loaded on first access.
     """
 
     job: Job
@@ -176,6 +186,15 @@ class JobDiagnostics:
         return dict(pauses[0]) if pauses else None
 
     @cached_property
+    def open_steps(self) -> list[StepWithResultPrefix]:
+        """The job's unfinished loops, sleeps and signals.
+
+        No query is made if the job's annotation `has_open_steps` is false.
+        """
+        may_have_any = getattr(self.job, "has_open_steps", True)
+        return load_open_steps(self.job) if may_have_any else []
+
+    @cached_property
     def obstacles(self) -> list[Obstacle]:
         """The reasons why workers can't claim the job now, including a paused queue."""
         paused_queues = [self.job.queue] if self.queue_pause_info else []
@@ -189,7 +208,7 @@ def load_job_diagnostics(
     jobs = (
         rows.filter(**identity)
         .defer(*_LARGE_COLUMNS)
-        .annotate(now=DATABASE_NOW)
+        .annotate(now=DATABASE_NOW, has_open_steps=has_open_steps_expression())
         .order_by()
     )
     # pyright doesn't know about attributes added by annotate(), such as `now`.

@@ -14,14 +14,21 @@ from typing import TYPE_CHECKING
 
 from django.apps import apps
 from django.db.models import Q, TextChoices
+from django.db.models.lookups import Exact, IsNull
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.dedup import job_has_expired
-from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status
+from django_leasequeue.jobs.step_reports import current_wait_expression
+from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status, StepKind
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
+
+    class JobWithCurrentWait(Job):
+        """For type checkers: a Job annotated with current_wait_expression()."""
+
+        current_wait: str | None
 
 
 class Obstacle(Enum):
@@ -51,6 +58,10 @@ class PendingState(TextChoices):
     SCHEDULED = "scheduled", _("Scheduled")
     # The job's next attempt isn't due yet.
     RETRYING = "retrying", _("Retrying")
+    # The job's task is in context.sleep().
+    SLEEPING = "sleeping", _("Sleeping")
+    # The job's task is in context.wait_for().
+    AWAITS_SIGNAL = "awaits_signal", _("Awaits signal")
     # The job is waiting for a concurrency slot, a rate limit, a group or its predecessors.
     BLOCKED = "blocked", _("Blocked")
 
@@ -93,7 +104,7 @@ def get_obstacles(
 
 
 def get_pending_state(
-    job: Job, now: datetime, paused_queues: Container[str]
+    job: JobWithCurrentWait, now: datetime, paused_queues: Container[str]
 ) -> PendingState | None:
     """Return the state of a pending job, or None if the job isn't pending."""
     if job.status != Status.PENDING:
@@ -102,13 +113,16 @@ def get_pending_state(
     if _BLOCKED_STATE_OBSTACLES.intersection(obstacles):
         return PendingState.BLOCKED
     if Obstacle.NOT_DUE in obstacles:
+        if job.current_wait is not None:
+            is_sleep = job.current_wait.startswith(StepKind.SLEEP)
+            return PendingState.SLEEPING if is_sleep else PendingState.AWAITS_SIGNAL
         return PendingState.RETRYING if job.attempts else PendingState.SCHEDULED
     if Obstacle.QUEUE_PAUSED in obstacles:
         return PendingState.PAUSED
     return PendingState.READY
 
 
-def is_retrying(job: Job, now: datetime) -> bool:
+def is_retrying(job: JobWithCurrentWait, now: datetime) -> bool:
     """Return whether the job's state is "retrying", which a pause doesn't change."""
     return get_pending_state(job, now, ()) is PendingState.RETRYING
 
@@ -126,8 +140,21 @@ def get_filter_for_pending_state(state: str) -> Q:
         paused = Q(queue__in=queues.values("name"))
         due = not_blocked & Q(run_at__lte=db.DatabaseNow())
         return due & (paused if state == PendingState.PAUSED else ~paused)
+    wait_kind = current_wait_expression("kind")
+    if state in (PendingState.SLEEPING, PendingState.AWAITS_SIGNAL):
+        kind = StepKind.SLEEP if state == PendingState.SLEEPING else StepKind.SIGNAL
+        return get_not_due_filter() & Q(Exact(wait_kind, kind.value))
     attempts = Q(attempts__gt=0) if state == PendingState.RETRYING else Q(attempts=0)
-    return not_blocked & attempts & Q(run_at__gt=db.DatabaseNow())
+    return get_not_due_filter() & attempts & Q(IsNull(wait_kind, True))
+
+
+def get_not_due_filter() -> Q:
+    """Return a filter for the jobs that are scheduled, retrying, sleeping or await a signal."""
+    return Q(
+        status=Status.PENDING,
+        blocked__in=NOT_BLOCKED_STATES,
+        run_at__gt=db.DatabaseNow(),
+    )
 
 
 def get_time_job_became_ready(job: Job) -> datetime:

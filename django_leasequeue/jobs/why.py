@@ -36,6 +36,7 @@ from django_leasequeue.jobs.causes import (
 )
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.jobs.step_causes import explain_open_steps, explain_waits
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.workflows import followers
@@ -71,8 +72,8 @@ def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
     one cause, and those that currently block the job come first.
 
     This takes at most seven queries, plus one if the job has rate limits, plus two per
-    concurrency key if it has several. All of them use an index, and none waits for a
-    lock.
+    concurrency key if it has several, plus one if it has an unfinished loop, sleep or
+    signal. All of them use an index, and none waits for a lock.
     """
     diagnostics = load_job_diagnostics(rows, identity)
     if diagnostics is None:
@@ -109,7 +110,7 @@ def explain_job(diagnostics: JobDiagnostics) -> list[Cause]:
             diagnostics
         ) or explain_finished_job(diagnostics)
     if status == Status.RUNNING:
-        return explain_running_job(diagnostics)
+        return explain_running_job(diagnostics) + explain_open_steps(diagnostics)
     if status == Status.PENDING:
         return explain_pending_job(diagnostics)
     sentence = _("Its status is “%(status)s”, which this release does not know.")
@@ -187,6 +188,9 @@ def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
     causes += _explain_isolated_run(job)
     if not is_held_back:
         causes.append(_explain_queue_position(diagnostics))
+    causes += [
+        cause for cause in explain_open_steps(diagnostics) if cause not in causes
+    ]
     return causes + _explain_upcoming_expiry(job)
 
 
@@ -253,6 +257,9 @@ def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
     }
     error = get_last_error(job.errors)
     if not _awaits_retry(job, error["at"]):
+        for cause in explain_waits(diagnostics):
+            if cause.data["until"] == job.run_at:
+                return cause
         sentence = _("It is due later: at %(at)s, in %(in)s.")
         return Cause(CauseKind.DUE_LATER, sentence % params, data)
     params["error"] = summarize_error(error)

@@ -16,6 +16,7 @@ from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.change import get_change_error
+from django_leasequeue.jobs.step_reports import current_wait_expression
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
@@ -125,7 +126,8 @@ ACTION_SUBCOMMANDS = {
         actions.RUN_NOW,
         [Status.PENDING.value],
         "Make delayed jobs and waiting retries due now. Paused queues, concurrency limits and "
-        "groups still apply. Without ids, filters select pending jobs.",
+        "groups still apply, and a sleep or a wait for a signal doesn't end. Without ids, "
+        "filters select pending jobs.",
     ),
     "change": ActionSubcommand(
         actions.CHANGE,
@@ -213,6 +215,9 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     elif not context.is_quiet:
         print_action_results(context, action, ids_by_outcome)
         _print_cancelled_dependents(context, cancelled)
+    for field, ids in ids_by_outcome.items():
+        if actions.only_reschedules(field, options) and not context.is_quiet:
+            _warn_about_suspended_jobs(context, (selected[pk] for pk in ids))
     unchanged_count = sum(
         len(ids_by_outcome[field])
         for field, outcome in outcomes
@@ -223,6 +228,14 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         if unchanged_count
         else None
     )
+
+
+def _warn_about_suspended_jobs(context: CommandContext, jobs: Iterable[Any]) -> None:
+    if ids := [job.pk for job in jobs if job.current_wait is not None]:
+        context.stderr.write_text(
+            "A new due time doesn't end a sleep or a wait for a signal. If these jobs run "
+            f"early, they go back to waiting: {format_job_ids(ids)}. See 'jobs why'."
+        )
 
 
 def _validate_new_values(
@@ -250,7 +263,7 @@ def require_ids_or_filters(context: CommandContext) -> None:
 def _fetch_selected_jobs(
     context: CommandContext, jobs: QuerySet[Job]
 ) -> dict[int, Any]:
-    """Return the status, task and queue of each selected job, keyed by id."""
+    """Return the status, task, queue and current wait of each selected job, keyed by id."""
     arguments = context.arguments
     require_ids_or_filters(context)
     limit = arguments["limit"]
@@ -266,9 +279,10 @@ def _fetch_selected_jobs(
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]
         jobs = jobs.filter(pk__in=ids)
     jobs = apply_error_filter(context, jobs)
-    rows = list(
-        jobs.values_list("pk", "status", "task", "queue", named=True)[: limit + 1]
+    columns = jobs.annotate(current_wait=current_wait_expression()).values_list(
+        "pk", "status", "task", "queue", "current_wait", named=True
     )
+    rows = list(columns[: limit + 1])
     if len(rows) > limit:
         rows.pop()
         context.stderr.write_text(

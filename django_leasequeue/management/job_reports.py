@@ -10,7 +10,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 
 from django_leasequeue import history, typed_json
 from django_leasequeue.dedup import job_has_expired
@@ -28,6 +28,13 @@ from django_leasequeue.jobs.obstacles import (
     is_retrying,
 )
 from django_leasequeue.jobs.search import JobSearch, find_newest_matches
+from django_leasequeue.jobs.step_lookups import UNRECEIVED_SIGNAL
+from django_leasequeue.jobs.step_reports import (
+    current_wait_expression,
+    describe_step_state,
+    get_steps_with_result_prefix,
+    remove_kind_prefix,
+)
 from django_leasequeue.jobs.stored_logs import LOG_KEYS, format_log_lines
 from django_leasequeue.management.arguments import (
     validate_utf8_argument,
@@ -42,14 +49,16 @@ from django_leasequeue.management.job_selection import (
     warn_about_misspelt_filters,
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
+    from django_leasequeue.jobs.obstacles import JobWithCurrentWait
+    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
 
-    class JobWithQueryTime(Job):
+    class JobWithQueryTime(JobWithCurrentWait):
         """A job annotated with the database's time at which it was read."""
 
         now: datetime
@@ -156,7 +165,9 @@ def _fetch_jobs(context: CommandContext, count: int) -> list[JobWithQueryTime]:
     matching = filter_jobs(context)
     jobs = cast(
         "QuerySet[JobWithQueryTime]",
-        annotate_database_time(matching).only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
+        annotate_database_time(matching)
+        .annotate(current_wait=current_wait_expression())
+        .only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
     )
     text, error_filter = context.arguments["search"], get_error_filter(context)
     if not (text or error_filter):
@@ -229,6 +240,8 @@ def _describe_pending_states(
         note = str(state)
         if Obstacle.NO_FREE_SLOT in obstacles:
             note += f" by key {job.concurrency_key}"
+        elif job.current_wait is not None:
+            note += f": {remove_kind_prefix(job.current_wait)}"
         if state is PendingState.PAUSED:
             note = "queue paused"
         elif Obstacle.QUEUE_PAUSED in obstacles:
@@ -277,6 +290,15 @@ SHOW_HELP = (
 )
 # Maximum number of steps shown for a job. The newest are shown.
 MAX_SHOWN_STEPS = 200
+_JSON_KEY_AND_COLUMNS_BY_STEP_KIND = {
+    None: ("steps", ("result", "seconds", "recorded_at", "attempt", "worker")),
+    StepKind.LOOP: ("loops", ("result", "recorded_at", "ended_at")),
+    StepKind.SLEEP: ("sleeps", ("recorded_at", "wake_at", "ended_at")),
+    StepKind.SIGNAL: (
+        "signals",
+        ("result", "recorded_at", "wake_at", "signalled_at", "ended_at"),
+    ),
+}
 # Maximum related jobs listed in each direction: jobs that this job depends on, and jobs
 # that depend on it.
 MAX_SHOWN_DEPENDENCIES = 1000
@@ -304,14 +326,12 @@ def show_job(context: CommandContext) -> str | None:
     columns = {
         field.name: getattr(job, field.attname) for field in _get_ordered_fields()
     }
-    steps = _fetch_steps(context, job)
+    steps = _fetch_steps(job)
     redaction = registry.get_redaction(job.task)
     if redaction is not None:
         columns = redaction.redact_columns(columns)
-        steps = [
-            {**step, "result": redaction.redact_result(step["result"])}
-            for step in steps
-        ]
+        for step in steps:
+            step.result = redaction.redact_result(step.result)
     events = history.build_timeline(
         cast("history.JobWithReadTime", job),
         history.load_recent_steps(job),
@@ -327,7 +347,9 @@ def show_job(context: CommandContext) -> str | None:
     }
     if context.wants_json:
         timeline = [event.as_dict() for event in events]
-        context.print_json({**columns, **links, "steps": steps, "timeline": timeline})
+        context.print_json(
+            {**columns, **links, **_steps_as_dict(steps), "timeline": timeline}
+        )
         return None
     if job.timeout == 0:
         columns["timeout"] = "no limit"
@@ -350,16 +372,7 @@ def show_job(context: CommandContext) -> str | None:
             for name, related in links.items()
             if related
         )
-    if steps:
-        context.stdout.write_blank_line()
-        suffix = (
-            f" (the newest {MAX_SHOWN_STEPS})" if len(steps) == MAX_SHOWN_STEPS else ""
-        )
-        context.stdout.write_text(f"Steps of this round{suffix}:")
-        titles = ("name", "result", "seconds", "recorded at", "attempt", "worker")
-        context.stdout.write_table(
-            titles, map(_build_step_table_row, steps), {"name", "result", "worker"}
-        )
+    _print_steps(context, cast("history.JobWithReadTime", job), steps)
     context.stdout.write_blank_line()
     context.stdout.write_text("Timeline:")
     context.stdout.write_table(
@@ -378,22 +391,70 @@ def _get_ordered_fields() -> Any:
     return [*leading, *(field for field in fields if field not in leading)]
 
 
-def _fetch_steps(context: CommandContext, job: Job) -> list[dict[str, Any]]:
-    steps = Step.objects.using(context.database).filter(job_id=job.pk, round=job.round)
-    names = ("name", "result", "seconds", "recorded_at", "attempt", "worker")
-    return list(steps.order_by("-pk").values(*names)[:MAX_SHOWN_STEPS])[::-1]
+def _fetch_steps(job: Job) -> list["StepWithResultPrefix"]:
+    """Return the newest steps of all kinds that count in this round, with whole results."""
+    steps = get_steps_with_result_prefix(job).defer(None)
+    current = steps.filter(Q(round=job.round) | UNRECEIVED_SIGNAL)
+    return list(current.order_by("-pk")[:MAX_SHOWN_STEPS])[::-1]
+
+
+def _steps_as_dict(steps: list["StepWithResultPrefix"]) -> dict[str, list[Any]]:
+    return {
+        key: [
+            {"name": remove_kind_prefix(step.name) if kind else step.name}
+            | {column: getattr(step, column) for column in columns}
+            for step in steps
+            if step.kind == kind
+        ]
+        for kind, (key, columns) in _JSON_KEY_AND_COLUMNS_BY_STEP_KIND.items()
+    }
+
+
+def _print_steps(
+    context: CommandContext,
+    job: "history.JobWithReadTime",
+    steps: list["StepWithResultPrefix"],
+) -> None:
+    """Print a table of the ordinary steps, and one of the loops, sleeps and signals."""
+    ordinary_rows = [_build_step_table_row(step) for step in steps if not step.kind]
+    other_rows = [
+        (
+            step.kind,
+            remove_kind_prefix(step.name),
+            describe_step_state(step, job, job.read_at),
+            "" if step.result_prefix is None else _format_step_result(step),
+        )
+        for step in steps
+        if step.kind
+    ]
+    ordinary_titles = ("name", "result", "seconds", "recorded at", "attempt", "worker")
+    for heading, titles, rows in (
+        ("Steps of this round", ordinary_titles, ordinary_rows),
+        ("Loops, sleeps and signals", ("kind", "name", "state", "value"), other_rows),
+    ):
+        if rows:
+            suffix = (
+                f" (the newest {len(rows)})" if len(steps) == MAX_SHOWN_STEPS else ""
+            )
+            context.stdout.write_blank_line()
+            context.stdout.write_text(f"{heading}{suffix}:")
+            context.stdout.write_table(
+                titles, rows, {"name", "result", "worker", "state", "value"}
+            )
 
 
 def _build_event_table_row(event: Event) -> tuple[str, str]:
     return "" if event.at is None else format_local_time(event.at), event.words
 
 
-def _build_step_table_row(step: dict[str, Any]) -> tuple[Any, ...]:
-    result = typed_json.dumps(step["result"], ensure_ascii=False)
-    if len(result) > 60:
-        result = f"{result[:60]}…"
-    at, duration = format_local_time(step["recorded_at"]), f"{step['seconds']:.3g}"
-    return step["name"], result, duration, at, step["attempt"], step["worker"]
+def _build_step_table_row(step: Step) -> tuple[Any, ...]:
+    at, duration = format_local_time(step.recorded_at), f"{step.seconds:.3g}"
+    return step.name, _format_step_result(step), duration, at, step.attempt, step.worker
+
+
+def _format_step_result(step: Step) -> str:
+    result = typed_json.dumps(step.result, ensure_ascii=False)
+    return f"{result[:60]}…" if len(result) > 60 else result
 
 
 def _format_value(field: object, value: Any) -> Any:

@@ -266,7 +266,16 @@ def test_show(jobs):
     data = jobs("show", job.pk, "--json").json
     assert data["args"] == ["Zoë"] and data["errors"][-1] == entry
     assert data["steps"][0]["name"] == "charge"
-    assert set(data) == {*row(job), "after", "followers", "steps", "timeline"}
+    assert set(data) == {
+        *row(job),
+        "after",
+        "followers",
+        "steps",
+        "loops",
+        "sleeps",
+        "signals",
+        "timeline",
+    }
 
 
 def test_show_has_all_times_in_one_zone(jobs):

@@ -479,8 +479,9 @@ def test_rate_limited_and_then_in_waiting_line():
 
 
 def test_every_kind_has_a_test():
-    """Every type of cause is mentioned in this file."""
+    """Every type of cause is mentioned in this file, or in that about steps."""
     text = Path(__file__).read_text()
+    text += Path(__file__).with_name("test_step_reports.py").read_text()
     missing = [kind.name for kind in CauseKind if f"Kind.{kind.name}" not in text]
     assert missing == []
 

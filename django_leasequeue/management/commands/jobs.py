@@ -14,6 +14,7 @@ from django_leasequeue.management import (
     job_dispatch,
     job_errors,
     job_resume,
+    job_signal,
     schedule_actions,
     stack_report,
     stats_report,
@@ -71,6 +72,7 @@ SUBCOMMANDS = {
     "dispatch": Subcommand(
         job_dispatch.HELP, job_dispatch.add_arguments, job_dispatch.run
     ),
+    "signal": Subcommand(job_signal.HELP, job_signal.add_arguments, job_signal.run),
     "errors": Subcommand(job_errors.HELP, job_errors.add_arguments, job_errors.run),
     **{
         name: Subcommand(
