@@ -4,7 +4,8 @@ The guard is active in every worker process that the tests start (see tests/apps
 inside `require_lease_token()`. An UPDATE or DELETE of jobs must filter on the lease
 token or exclude running jobs. Any write to steps, including an INSERT, must filter on
 the token or delete only steps whose job no longer exists. Other writes could change a
-job that another worker has since claimed.
+job that another worker has since claimed. Only job.signal() is exempt, since a task
+may call it for any job.
 """
 
 import contextlib
@@ -111,9 +112,13 @@ def _install_wrapper(connection, **_):
         connection.execute_wrappers.append(_exit_on_violation)
 
 
+def _is_sending_signal():
+    return any(frame.name == "send_signal" for frame in traceback.extract_stack())
+
+
 def _exit_on_violation(execute, sql, params, many, context):
     violation = find_violation(str(sql), params)
-    if violation:
+    if violation and not _is_sending_signal():
         # Exit instead of raising, because the worker would treat an exception as a
         # database error and retry.
         traceback.print_stack(file=sys.stderr)

@@ -35,6 +35,12 @@ def double_in_a_step(context, number):
     return context.step("double", lambda: 2 * number)
 
 
+@task(takes_context=True)
+def wait_and_loop(context):
+    names = context.each("names", ["early", "late"])
+    return [context.wait_for(name, timeout=600) for name in names]
+
+
 @task(atomic=True, timeout=20)
 def dispatch_atomically(number):
     return double.using(dedup=f"atomic:{number}").dispatch(number).added
@@ -105,6 +111,16 @@ def change_jobs():
     assert not queryset.exists()
 
 
+def send_signals():
+    job = wait_and_loop.dispatch().job
+    assert job.signal("early")
+    run_jobs()
+    with transaction.atomic():
+        assert job.signal("late", "100%")
+    run_jobs()
+    assert job.wait(timeout=5) == ["100%"]
+
+
 def claim_as_under_an_old_snapshot():
     worker = TrackingWorker(active=False)
     worker.poll()
@@ -167,6 +183,7 @@ def exercise_all_features(client):
     """Exercise every feature. `client` is a test client that is logged in as a superuser."""
     dispatch_and_run()
     change_jobs()
+    send_signals()
     claim_as_under_an_old_snapshot()
     use_a_schedule()
     run_commands()

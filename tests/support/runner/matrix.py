@@ -100,6 +100,9 @@ SQL_TESTS = _test_paths(
     "settle",
     "slow_locks",
     "steps",
+    "durable_waits",
+    "loops",
+    "send_signal",
     "task_history",
     "trends",
     "why",
@@ -180,6 +183,7 @@ MYSQL_TESTS = _test_paths(
     "query_plans",
     "schedule_plans",
     "session_reset",
+    "send_signal",
     "settle",
     "snapshot_holders",
 )

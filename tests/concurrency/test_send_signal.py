@@ -1,0 +1,128 @@
+"""Races between the sender of a signal and the run that waits for it."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import OperationalError, connection
+
+from django_leasequeue.exceptions import SignalRefused
+from django_leasequeue.jobs.open_steps import advance_wait
+from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.models import Job, Step
+from django_leasequeue.outcomes import Snoozed
+from django_leasequeue.states import StepKind
+from tests.support.callers import caller
+from tests.support.helpers import eventually, run_together
+from tests.support.job_rows import claim, settle_with_retry
+from tests.support.long_work import outcomes
+from tests.support.tasks import long_tasks as tasks
+
+needs_row_locks = pytest.mark.skipif(
+    connection.vendor == "sqlite", reason="SQLite has one writer at a time"
+)
+DAY = timedelta(days=1)
+
+
+@pytest.fixture
+def job(settings):
+    settings.LEASEQUEUE = tasks.SETTINGS
+    return tasks.wait.dispatch().job
+
+
+def wait(claimed, timeout=DAY):
+    return advance_wait(
+        Job.objects.all(), claimed, StepKind.SIGNAL, "signal:approval", timeout
+    )
+
+
+def test_signal_between_the_wait_and_its_settle(job):
+    [claimed] = claim()
+    step = wait(claimed)
+    with caller() as sender:
+        assert sender.do(job.signal, "approval", 7)
+    settle_with_retry(claimed, Snoozed(DAY, step.wake_at, "approval"))
+    assert outcomes() == ["succeeded"] and job.wait() == 7
+
+
+@needs_row_locks
+@pytest.mark.parametrize(
+    ("end", "expected"), [("commit", ["succeeded"]), ("rollback", [])]
+)
+def test_run_cannot_overtake_an_uncommitted_signal(job, end, expected):
+    [claimed] = claim()
+    snoozed = Snoozed(DAY, wait(claimed).wake_at, "approval")
+    with caller() as sender:
+        sender.begin()
+        sender.do(job.signal, "approval")
+        assert wait(claimed) is None
+        [settled] = Job.objects.settle([(claimed, snoozed)])
+        assert settled.write_status is SettleStatus.BUSY
+        getattr(sender, end)()
+    settle_with_retry(claimed, snoozed)
+    assert outcomes() == expected
+
+
+@needs_row_locks
+def test_sender_waits_for_an_uncommitted_settle(job):
+    [claimed] = claim()
+    snoozed = Snoozed(DAY, wait(claimed).wake_at, "approval")
+    with caller() as sender, caller() as worker:
+        worker.begin()
+        worker.do(settle_with_retry, claimed, snoozed)
+        sent = sender.start(job.signal, "approval")
+        sender.wait_until_blocked()
+        worker.commit()
+        assert sent.result()
+    assert outcomes() == ["succeeded"]
+
+
+@needs_row_locks
+def test_sender_with_an_older_snapshot_wakes_the_job_or_must_retry(job):
+    [claimed] = claim()
+    with caller(isolation="REPEATABLE READ") as sender:
+        sender.begin()
+        sender.do(Step.objects.count)
+        step = wait(claimed)
+        try:
+            assert sender.do(job.signal, "approval")
+        except OperationalError:  # A serialization failure.
+            sender.rollback()
+            assert sender.do(job.signal, "approval")
+        else:
+            sender.commit()
+    settle_with_retry(claimed, Snoozed(DAY, step.wake_at, "approval"))
+    assert outcomes() == ["succeeded"]
+
+
+@needs_row_locks
+def test_open_signal_does_not_hold_up_other_jobs(job):
+    other = tasks.wait.dispatch().job
+    assert outcomes() == ["snoozed", "snoozed"]
+    with caller() as sender:
+        sender.begin()
+        sender.do(job.signal, "approval")
+        sender.do(job.signal, "early")
+        other.signal("approval")
+        assert outcomes() == ["succeeded"]
+        other.retry()
+        assert outcomes() == ["snoozed"]
+
+
+def test_one_of_several_senders_wins(job):
+    sent = run_together(
+        [lambda n=n: Job.objects.get().signal("approval", n) for n in range(4)]
+    )
+    assert sent.count(True) == 1
+    assert outcomes() == ["succeeded"] and job.wait() == sent.index(True)
+
+
+def test_signal_at_the_timeout_is_either_received_or_refused(job):
+    [claimed] = claim()
+    sent, step = run_together(
+        [
+            lambda: job.signal("approval"),
+            lambda: eventually(lambda: wait(claimed, timedelta(0))),
+        ],
+        return_exceptions=True,
+    )
+    assert sent is True if step.signalled_at else isinstance(sent, SignalRefused)

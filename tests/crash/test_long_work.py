@@ -1,0 +1,94 @@
+"""Real workers that are stopped or killed in loops, sleeps and waits for a signal."""
+
+import os
+import signal
+
+import pytest
+
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.models import Job, Step
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.job_rows import row
+from tests.support.long_work import copied_rows, create_rows
+from tests.support.tasks import long_tasks as tasks
+
+
+@pytest.fixture
+def worker(worker_process, settings):
+    settings.LEASEQUEUE = tasks.SETTINGS
+    return lambda: worker_process("--threads=1", settings=tasks.SETTINGS)
+
+
+def both_forms(name):
+    return pytest.mark.parametrize(
+        "task", [name, pytest.param(f"a{name}", marks=pytest.mark.slow)]
+    )
+
+
+def expect(announcement, word):
+    """Assert that the next announcement is `word`, and return the pid of its process."""
+    pid, received = announcement.wait().split()
+    assert received == word
+    return int(pid)
+
+
+@both_forms("copy_rows")
+def test_kill_repeats_at_most_one_batch(worker, announcement, task):
+    create_rows("abcde")
+    job = getattr(tasks, task).dispatch(announcement.path).job
+    worker()
+    announcement.release(3)
+    pids = [expect(announcement, name) for name in "abcd"]
+    os.kill(pids[-1], signal.SIGKILL)
+    announcement.wait()
+    announcement.release(10)
+    job.wait(DEADLINE)
+    # If "c" took a second, its position was stored before the end of the batch.
+    assert copied_rows() in ("abcdcde", "abcdde")
+    assert (job.attempts, job.recoveries, job.progress["done"]) == (1, 0, 5)
+
+
+def test_deploy_repeats_nothing(worker, announcement):
+    job = tasks.loop_until_stopping.dispatch(announcement.path).job
+    old = worker()
+    expect(announcement, "a")
+    expect(announcement, "b")
+    old.send(signal.SIGTERM)
+    assert old.wait() == 0
+    job.refresh_from_db()
+    assert (job.status, job.attempts, job.progress["done"]) == ("pending", 0, 2)
+    worker()
+    expect(announcement, "c")
+    job.wait(DEADLINE)
+    assert announcement.is_silent() and job.errors == []
+
+
+@both_forms("announce_suspensions")
+def test_signal_and_sleep_survive_a_kill(worker, announcement, task):
+    job = getattr(tasks, task).dispatch(announcement.path).job
+    worker()
+    # The run has found no signal, and the job is about to go to sleep.
+    expect(announcement, "None")
+    assert job.signal("approval", "yes")
+    announcement.release()
+    pid = expect(announcement, "yes")
+    sleeps = Step.objects.filter(kind="sleep")
+    wake_at = sleeps.get().wake_at
+    os.kill(pid, signal.SIGKILL)
+    expect(announcement, "yes")
+    announcement.release(2)
+    eventually(lambda: row(job)["run_at"] == wake_at)
+    sleeps.update(wake_at=DatabaseNow())
+    eventually(lambda: Job.objects.all().run_now().made_due)
+    job.wait(DEADLINE)
+    assert (job.attempts, job.claims) == (1, 4)
+
+
+@pytest.mark.slow
+def test_no_signal_is_lost_among_many(worker):
+    worker(), worker()
+    jobs = []
+    for number in range(200):
+        jobs.append((tasks.wait, tasks.await_)[number % 2].dispatch().job)
+        tasks.approve.dispatch(jobs[-1].pk)
+    assert {job.wait(DEADLINE) for job in jobs} == {"from a task"}

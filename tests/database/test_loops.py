@@ -1,0 +1,304 @@
+"""Tests for context.each()."""
+
+import contextlib
+import weakref
+from math import inf
+from uuid import UUID
+
+import pytest
+from django.contrib.auth.models import Group, User
+from django.db import DatabaseError, connection, models, transaction
+from django.test.utils import isolate_apps
+
+from django_leasequeue import Snooze
+from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.models import Job, Step
+from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
+from django_leasequeue.worker.run import loops
+from tests.models import Effect
+from tests.support.job_rows import row
+from tests.support.long_work import copied_rows, create_rows, job_of, outcomes
+from tests.support.tasks import long_tasks as tasks
+from tests.support.token_guard import require_lease_token
+from tests.support.workers import expire_leases
+
+pytestmark = pytest.mark.django_db
+loop_tasks = pytest.mark.parametrize(
+    "task", [tasks.copy_rows, tasks.acopy_rows], ids=["sync", "async"]
+)
+
+
+@pytest.fixture(autouse=True)
+def save_only_after_batches(settings, monkeypatch):
+    settings.LEASEQUEUE = tasks.SETTINGS
+    monkeypatch.setattr(loops, "SAVE_INTERVAL_SECONDS", inf)
+
+
+def visit(items, body=lambda context, item: None, **options):
+    """Run a loop in batches of two, with its retries. Return the items that it has begun."""
+    seen = []
+
+    def loop(context):
+        for item in context.each("items", items, batch_size=2):
+            seen.append(item)
+            body(context, item)
+
+    with job_of(loop, **options):
+        run_jobs(through=3600)
+    return seen
+
+
+@loop_tasks
+def test_shutdowns_repeat_nothing_and_use_no_attempt(task):
+    create_rows("abcde")
+    job = task.dispatch().job
+    with simulate_shutdown(after="rows", times=3), require_lease_token():
+        runs = run_jobs()
+    assert [run.word for run in runs] == 3 * ["given back"] + ["succeeded"]
+    assert [run.job.progress for run in runs] == [
+        {"done": done, "total": 5, "text": "rows"} for done in (1, 2, 3, 5)
+    ]
+    assert (copied_rows(), row(job)["attempts"], Step.objects.count()) == (
+        "abcde",
+        1,
+        1,
+    )
+
+
+@loop_tasks
+@pytest.mark.parametrize(("point", "expected"), [("rows", "aabc"), ("run", "abc")])
+def test_simulated_crash_repeats_only_unstored_items(task, point, expected):
+    create_rows("abc")
+    task.dispatch()
+    with simulate_crash(after=point):
+        run_jobs()
+    assert copied_rows() == expected
+
+
+@pytest.mark.parametrize("items", [[3, None, 3], ("a", "b"), range(9, 0, -2)])
+def test_sequence_resumes_by_index(items):
+    with simulate_shutdown(after="items"):
+        assert visit(items) == list(items)
+
+
+@pytest.mark.parametrize("items", [[], Effect.objects, Effect.objects.none()])
+def test_empty_loop(items):
+    assert visit(items) == []
+
+
+@pytest.mark.parametrize("error", [KeyError(), Snooze(1)])
+def test_exception_repeats_only_its_item(error):
+    def body(context, item):
+        if item == 3 and context.fence[1] == 1:
+            raise error
+
+    assert visit(range(5), body, max_attempts=2) == [0, 1, 2, 3, 3, 4]
+
+
+def test_async_exception_repeats_only_its_item():
+    seen = []
+
+    async def loop(context):
+        async for item in context.aeach("items", range(3)):
+            seen.append(item)
+            assert seen != [0, 1]
+
+    with job_of(loop, max_attempts=2):
+        run_jobs(through=3600)
+    assert seen == [0, 1, 1, 2]
+
+
+def test_failure_to_store_the_last_position_keeps_the_error(monkeypatch, caplog):
+    def refuse(*args):
+        raise DatabaseError
+
+    def body(context, item):
+        if item == 1:
+            monkeypatch.setattr(loops, "advance_loop", refuse)
+            raise KeyError
+
+    with pytest.raises(JobFailed, match="KeyError"):
+        visit(range(2), body)
+    assert "position of its loop was not stored" in caplog.text
+
+
+@pytest.mark.parametrize("caught", [Exception, BaseException])
+def test_sleep_in_the_body_repeats_only_its_item(caught):
+    def body(context, item):
+        with contextlib.suppress(caught):
+            context.sleep(f"pause:{item}", 60)
+
+    assert visit(range(3), body) == [0, 0, 1, 1, 2, 2]
+
+
+def test_nested_loops():
+    seen = []
+
+    def body(context, outer):
+        for inner in context.each(f"inner:{outer}", range(2)):
+            seen.append(f"{outer}{inner}")
+
+    with simulate_shutdown(after="inner:1"):
+        visit(range(2), body)
+    assert seen == ["00", "01", "10", "11"]
+
+
+def test_lost_lease_stores_no_position():
+    def body(context, item):
+        if item == 2 and not context.recoveries:
+            expire_leases(Job.objects.all())
+
+    assert visit(range(5), body) == [0, 1, 2, 3, 2, 3, 4]
+
+
+def test_cancel_stops_the_loop():
+    assert visit(range(5), lambda context, item: context.cancel()) == [0]
+    assert Job.objects.get().status == "cancelled"
+
+
+@pytest.mark.parametrize(
+    ("interval", "expected"), [(inf, [0, 0, 2, 2]), (0, [0, 1, 2, 3])]
+)
+def test_position_is_stored_after_a_batch_or_an_interval(
+    monkeypatch, interval, expected
+):
+    monkeypatch.setattr(loops, "SAVE_INTERVAL_SECONDS", interval)
+    stored = []
+    visit(range(4), lambda *_: stored.append(Step.objects.get().result["done"]))
+    assert stored == expected
+
+
+def test_body_may_delete_and_add_rows():
+    def body(context, effect):
+        Effect.objects.create(name="new")
+        Effect.objects.filter(name="d").delete()
+        effect.delete()
+
+    create_rows("abcd")
+    with simulate_shutdown(after="items"):
+        assert [effect.name for effect in visit(Effect.objects.all(), body)] == [*"abc"]
+    assert Job.objects.get().progress["total"] == 3
+
+
+def test_joined_row_is_visited_once_with_its_prefetched_rows(django_assert_num_queries):
+    groups = [Group.objects.create(name=name) for name in "abc"]
+    users = [User.objects.create(username=name) for name in "xy"]
+    for user in users:
+        user.groups.set(groups)
+    seen = visit(User.objects.filter(groups__in=groups).prefetch_related("groups"))
+    with django_assert_num_queries(0):
+        assert seen == users and len(seen[1].groups.all()) == 3
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("key", ["uuid", "text", "composite"])
+def test_other_primary_keys(key):
+    with isolate_apps("tests"):
+
+        class Keyed(models.Model):
+            uuid = models.UUIDField(primary_key=key == "uuid")
+            text = models.CharField(primary_key=key == "text", max_length=5)
+            if key == "composite":
+                pk = models.CompositePrimaryKey("text", "uuid")
+
+            class Meta:
+                app_label = "tests"
+                ordering = ["-text"]
+
+    with connection.schema_editor() as editor:
+        editor.create_model(Keyed)
+    try:
+        for number, text in enumerate(["b", "", "Z", "10", "9"]):
+            Keyed.objects.create(uuid=UUID(int=99**number), text=text)
+        with simulate_shutdown(after="items", times=2):
+            assert visit(Keyed.objects.all()) == list(Keyed.objects.order_by("pk"))
+    finally:
+        with connection.schema_editor() as editor:
+            editor.delete_model(Keyed)
+
+
+def test_rows_of_earlier_batches_are_freed():
+    create_rows("x" * 50)
+    alive = weakref.WeakSet()
+
+    def loop(context):
+        for effect in context.each("rows", Effect.objects.all(), batch_size=10):
+            alive.add(effect)
+            assert len(alive) <= 10
+
+    with job_of(loop):
+        assert outcomes() == ["succeeded"]
+
+
+def test_manual_retry_starts_over():
+    create_rows("ab")
+    job = tasks.copy_rows.dispatch().job
+    run_jobs()
+    job.retry()
+    run_jobs()
+    assert (copied_rows(), Step.objects.get().round) == ("abab", 2)
+
+
+def test_list_that_has_shrunk_is_refused():
+    items = [1, 2, 3]
+    with (
+        simulate_shutdown(after="items"),
+        pytest.raises(JobFailed, match="2 items, but 3"),
+    ):
+        visit(items, lambda context, item: items.remove(item))
+
+
+ROWS = Effect.objects.all()
+
+
+@pytest.mark.parametrize(
+    ("items", "message"),
+    [
+        ({1}, "not set"),
+        ("ab", "not str"),
+        (iter([]), "not list_iterator"),
+        (ROWS[:1], "a slice"),
+        (ROWS.union(ROWS), "union"),
+        (ROWS.distinct("name"), "distinct"),
+        (ROWS.reverse(), "reverse"),
+        (ROWS.order_by("-pk"), "another ordering"),
+        (ROWS.values("pk"), "Use only"),
+    ],
+)
+def test_items_without_a_stable_position_are_refused(items, message):
+    create_rows("a")
+    with pytest.raises(JobFailed, match=message):
+        visit(items)
+
+
+def take_next_item_in_a_transaction(context):
+    items = context.each("a", range(2))
+    next(items)
+    with transaction.atomic():
+        next(items)
+
+
+def use_a_name_twice(context):
+    return [list(context.each("a", [1])) for _ in "ab"]
+
+
+def use_empty_batches(context):
+    return list(context.each("a", [1], batch_size=0))
+
+
+async def block_the_event_loop(context):
+    return list(context.each("a", [1]))
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (take_next_item_in_a_transaction, "a transaction is open"),
+        (use_a_name_twice, "already used"),
+        (use_empty_batches, "batch_size"),
+        (block_the_event_loop, "async for"),
+    ],
+)
+def test_misuse(function, message):
+    with job_of(function), pytest.raises(JobFailed, match=message):
+        run_jobs()

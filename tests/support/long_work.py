@@ -1,0 +1,31 @@
+"""Helpers for the tests of loops, sleeps and signals."""
+
+from contextlib import contextmanager
+
+from django_leasequeue.backoff import Fixed
+from django_leasequeue.testing import run_jobs
+from tests.models import Effect
+from tests.support.job_rows import temporary_task
+
+
+@contextmanager
+def job_of(function, **options):
+    """Yield a job of a temporary task that takes only the context, and is retried in a minute."""
+    with temporary_task(
+        function, takes_context=True, backoff=Fixed(60), **options
+    ) as task:
+        yield task.dispatch().job
+
+
+def outcomes(**options):
+    """Run the due jobs, and return the outcome of each run."""
+    return [run.word for run in run_jobs(**options)]
+
+
+def create_rows(names):
+    Effect.objects.bulk_create(Effect(name=name) for name in names)
+
+
+def copied_rows():
+    """Return the joined names of the rows that long_tasks.copy_rows has created."""
+    return "".join(row.name for row in Effect.objects.filter(pid=1).order_by("pk"))

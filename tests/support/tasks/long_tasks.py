@@ -1,0 +1,89 @@
+"""Tasks that loop, sleep and wait for signals, each in a sync and an async form."""
+
+import asyncio
+import os
+
+from django_leasequeue import task
+from django_leasequeue.models import Job
+from tests.models import Effect
+from tests.support.helpers import eventually
+from tests.support.tasks.worker_tasks import _announce_and_wait, _append_line
+
+SETTINGS = {"TASK_MODULES": [__name__, "tests.support.tasks.worker_tasks"]}
+DAY = 86400
+
+
+@task(takes_context=True)
+def sleep(context, seconds=DAY):
+    context.step("before", lambda: Effect.objects.create(name="before").pk)
+    context.sleep("trial", seconds)
+    return "awake"
+
+
+@task(takes_context=True)
+async def asleep(context, seconds=DAY):
+    await context.astep("before", lambda: Effect.objects.create(name="before").pk)
+    await context.asleep("trial", seconds)
+    return "awake"
+
+
+@task(takes_context=True, max_attempts=3)
+def wait(context, seconds=DAY):
+    return context.wait_for("approval", timeout=seconds)
+
+
+@task(takes_context=True, max_attempts=3)
+async def await_(context, seconds=DAY):
+    return await context.await_for("approval", timeout=seconds)
+
+
+@task(atomic=True, timeout=20)
+def approve(job_id):
+    return Job.objects.get(pk=job_id).signal("approval", "from a task")
+
+
+@task(takes_context=True)
+def copy_rows(context, path=None):
+    """Create a row for each original. With a `path`, announce each and wait for the test."""
+    for row in context.each("rows", Effect.objects.filter(pid=0), batch_size=2):
+        Effect.objects.create(name=row.name, pid=1)
+        if path:
+            _announce_and_wait(path, row.name)
+
+
+@task(takes_context=True)
+async def acopy_rows(context, path=None):
+    async for row in context.aeach("rows", Effect.objects.filter(pid=0), batch_size=2):
+        await Effect.objects.acreate(name=row.name, pid=1)
+        if path:
+            await asyncio.to_thread(_announce_and_wait, path, row.name)
+
+
+@task(takes_context=True)
+def loop_until_stopping(context, path):
+    """Announce each item. In the item "b", wait until the worker is shutting down."""
+    for item in context.each("items", ["a", "b", "c"]):
+        _append_line(path, f"{os.getpid()} {item}")
+        if item == "b":
+            eventually(lambda: context.stopping)
+
+
+@task(takes_context=True)
+def announce_suspensions(context, path):
+    """Wait for a signal and sleep. Wait for the test before each run's outcome is stored."""
+    value = None
+    try:
+        value = context.wait_for("approval", timeout=DAY)
+        context.sleep("trial", DAY)
+    finally:
+        _announce_and_wait(path, value)
+
+
+@task(takes_context=True)
+async def aannounce_suspensions(context, path):
+    value = None
+    try:
+        value = await context.await_for("approval", timeout=DAY)
+        await context.asleep("trial", DAY)
+    finally:
+        await asyncio.to_thread(_announce_and_wait, path, value)
