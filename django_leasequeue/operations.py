@@ -212,6 +212,21 @@ class IndexTokens(_SQLOperation):
         return f"Rebuild the PostgreSQL index on the claim token of {self.model}"
 
 
+class IndexShares(_SQLOperation):
+    """Add the shares to the index on the claim token on MySQL and MariaDB. See db/shares.py.
+
+    This does nothing on other databases. Jobs can be written while the index is built.
+    The operation is idempotent.
+    """
+
+    _build_forwards_sql = db.index_shares_sql
+    _build_backwards_sql = db.unindex_shares_sql
+    _migration_name_suffix = "index_shares"
+
+    def describe(self) -> str:
+        return f"Add the shares to the MySQL index on the claim token of {self.model}"
+
+
 class LeaveRoom(_SQLOperation):
     """Lower the job table's fillfactor on PostgreSQL, and do nothing on other databases.
 

@@ -225,8 +225,8 @@ def _get_django_task(job: Any, alias: str) -> "Task[..., Any]":
         "queue_name": job.queue,
         "priority": job.priority,
         "run_after": None
-        if job.run_at == job.created_at
-        else make_naive_unless_use_tz(job.run_at),
+        if job.due_at == job.created_at
+        else make_naive_unless_use_tz(job.due_at),
     }
     django_task = getattr(options.framework_adapter, "task", None)
     return (

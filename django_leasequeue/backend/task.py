@@ -29,7 +29,7 @@ DISPATCH_ONLY_OPTIONS = tuple(
     )
 )
 # Task options that using() may override for a single job.
-_OVERRIDABLE_OPTIONS = ("max_attempts", "dedup", "concurrency", "rate")
+_OVERRIDABLE_OPTIONS = ("max_attempts", "dedup", "concurrency", "rate", "share")
 # The per-job options that using() accepts, apart from the time limits.
 PER_JOB_OPTIONS = (*_OVERRIDABLE_OPTIONS, *DISPATCH_ONLY_OPTIONS)
 # Time limits that using() may override for a single job. Passing None disables the limit.
@@ -192,8 +192,10 @@ def build_task_options(
 
 
 def get_overridden_limits(task: "Task[..., Any]") -> dict[str, Any]:
-    """Return the `concurrency` and `rate` options that using() changed, as dispatch options."""
-    limits = {name: getattr(task, name, None) for name in ("concurrency", "rate")}
+    """Return the `concurrency`, `rate` and `share` options that using() changed."""
+    limits = {
+        name: getattr(task, name, None) for name in ("concurrency", "rate", "share")
+    }
     registered_task = getattr(
         registry.get(task.module_path).framework_adapter, "task", None
     )

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from django_leasequeue.clock import ExpiresOption, TimeoutOption
     from django_leasequeue.concurrency import ConcurrencyOption, RateOption
     from django_leasequeue.dedup import Dedup
+    from django_leasequeue.shares import ShareOption
     from django_leasequeue.tasks.keywords import DjangoTaskKeywords, PerJobKeywords
     from django_leasequeue.tasks.options import TaskOptions
 
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
             expires: ExpiresOption = ...,
             concurrency: ConcurrencyOption | None = None,
             rate: RateOption | None = None,
+            share: ShareOption | None = None,
             **options: Unpack[PerJobKeywords],
         ) -> "LeaseTask[P, R]":
             """Return a copy of the task with the given options changed; see backend/task.py."""

@@ -31,6 +31,7 @@ from django_leasequeue.validation import (
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
+    from django_leasequeue.shares import Share
 
 MAX_KEY_LENGTH = 255
 # Maximum number of concurrency keys, and of rates, per task, dispatch or queue.
@@ -112,6 +113,7 @@ class Rate:
 ConcurrencyOption: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
 RateOption: TypeAlias = Rate | Sequence[Rate]
 _ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
+_KeyedOption = TypeVar("_KeyedOption", Concurrency, Rate, "Share")
 
 
 def limit_option_from_json(option_class: type[_ConcurrencyOrRate], value: Any) -> Any:
@@ -173,7 +175,7 @@ def build_queue_concurrency_limit(queue: str, limit: int) -> Concurrency:
 
 
 def validate_key_format(
-    task: str, option: Concurrency | Rate, signature: inspect.Signature
+    task: str, option: Concurrency | Rate | Share, signature: inspect.Signature
 ) -> None:
     """Raise ValueError unless the key is a format string that uses only the task's arguments."""
     description = _describe_key(option, task)
@@ -205,12 +207,12 @@ def validate_key_format(
 
 
 def with_formatted_key(
-    option: _ConcurrencyOrRate,
+    option: _KeyedOption,
     task: str,
     signature: inspect.Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-) -> _ConcurrencyOrRate:
+) -> _KeyedOption:
     """Return a copy of `option` with the task's arguments substituted into its key.
 
     The arguments must match `signature`. Raise TypeError if the key uses an argument
@@ -238,9 +240,9 @@ def with_formatted_key(
         ) from None
 
 
-def _describe_key(option: Concurrency | Rate, task: str) -> str:
+def _describe_key(option: Concurrency | Rate | Share, task: str) -> str:
     """Return a phrase that identifies the option's key and task in an error message."""
-    kind = "rate" if isinstance(option, Rate) else "concurrency"
+    kind = type(option).__name__.lower()
     return f"The {kind} key {option.key!r} of {task!r}"
 
 

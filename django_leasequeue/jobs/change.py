@@ -36,6 +36,7 @@ from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.jobs.step_lookups import find_jobs_with_steps
+from django_leasequeue.shares.due_times import DUE_AT, get_due_time
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
@@ -91,6 +92,10 @@ class _PendingJobRow(NamedTuple):
     limits: Any
     expires_at: datetime | None
     started_at: datetime | None
+    share: str | None
+    share_weight: int | None
+    turn_at: datetime | None
+    run_at_before_turn: datetime | None
     # The database's time when the row was read.
     now: datetime
     args: Any
@@ -226,6 +231,8 @@ class ChangeRequest:
             due = job.now + self._new_delay
             # With a zero delay, a job that is already due keeps its position in the queue.
             new["run_at"] = due if self._new_delay else min(due, job.run_at)
+        if new.get("run_at") == get_due_time(job):
+            del new["run_at"]
         self._check_due_before_expiry(job)
         limits = get_job_limits(job)
         if self.changes_arguments:
@@ -243,9 +250,9 @@ class ChangeRequest:
         }
 
     def _build_argument_columns(self, job: _PendingJobRow) -> dict[str, Any]:
-        """Return the columns for the new arguments and the matching dedup id.
+        """Return the columns for the new arguments, and the matching dedup id and share.
 
-        A dedup id that the task derives from its arguments is recomputed. An id that
+        A dedup id or share that the task derives from its arguments is recomputed. One that
         was passed explicitly to the dispatch is kept.
         """
         prepared = self._prepare_job(job.task)
@@ -256,6 +263,9 @@ class ChangeRequest:
             # The old dedup id can't be recomputed: the task's code has changed since
             # the dispatch, or its dedup function raised an exception.
             return new
+        old_share, new_share = before.values.get("share"), prepared.values.get("share")
+        if old_share == job.share and new_share != old_share:
+            new |= {"share": new_share, "share_weight": prepared.values["share_weight"]}
         old_id, new_id = (
             version.dedup and version.dedup.id for version in (before, prepared)
         )
@@ -543,6 +553,9 @@ def _write_changes(
             if with_steps[job.pk]:
                 # The job's due time was that of a sleep or wait, which is discarded too.
                 columns.setdefault("run_at", db.DatabaseNow())
+        if {"queue", "priority", "share"} & new.keys():
+            # A turn belongs to the old lane and share.
+            columns.setdefault("run_at", DUE_AT)
         if _change_unblocks_job(job, new):
             columns["blocked"] = row_updates.unblock_from_limits_expression(
                 new.get("limits", job.limits)
@@ -577,7 +590,7 @@ def _change_unblocks_job(job: _PendingJobRow, new: dict[str, Any]) -> bool:
     The wait no longer applies if the job gets different limits or a later due time, or
     moves to another position among the waiting jobs.
     """
-    if job.limits is not None and {"queue", "priority", "run_at"} & new.keys():
+    if job.limits is not None and {"queue", "priority", "run_at", "share"} & new.keys():
         # The change alters the job's position among the jobs that wait for the same limit.
         return True
     changes_limits = bool(
@@ -594,7 +607,7 @@ def _get_previous_column_values(
         name: getattr(job, name) for name in _COLUMNS_RECORDED_IN_EVENT if name in new
     }
     if "run_at" in previous:
-        previous["run_at"] = previous["run_at"].isoformat()
+        previous["run_at"] = get_due_time(job).isoformat()
     data = {name: previous[name] for name in _ARGUMENT_COLUMNS if name in previous}
     redaction = registry.get_redaction(job.task) if data else None
     if redaction is not None:

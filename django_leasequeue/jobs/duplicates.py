@@ -28,6 +28,7 @@ from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred_writes, expiry, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.jobs.step_lookups import find_jobs_with_steps
+from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob
@@ -198,6 +199,7 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
             "kwargs": prepared.values["kwargs"],
         }
         columns |= _get_changed_limit_columns(prepared, holder)
+        columns |= _get_changed_share_columns(prepared, holder)
         # The job takes over the expiry of the dispatch that supplied its new arguments.
         columns["expires_at"] = prepared.expires_at
         rows = QuerySet(type(holder), using=holder._state.db)
@@ -273,6 +275,15 @@ def _get_changed_limit_columns(prepared: PreparedJob, holder: Job) -> dict[str, 
         **columns,
         "blocked": row_updates.unblock_from_limits_expression(columns["limits"]),
     }
+
+
+def _get_changed_share_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
+    """Return the columns that give the job the dispatch's share, or {} if it is unchanged."""
+    columns = {name: prepared.values.get(name) for name in ("share", "share_weight")}
+    if all(getattr(holder, name) == value for name, value in columns.items()):
+        return {}
+    # A turn belongs to the old share.
+    return columns | {"run_at": DUE_AT}
 
 
 def must_lock_existing_job(

@@ -24,6 +24,7 @@ from django_leasequeue.db.expressions import TextAfterLast
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.batching import split_into_batches
 from django_leasequeue.jobs.causes import get_last_error
+from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.error_places import Place, find_chained_class, find_place
 
@@ -113,15 +114,15 @@ def read_current_errors(jobs: QuerySet[Job], ids: Iterable[int]) -> Iterator[Job
         rows: Any = db.force_index(db.filter_by_ids(table, batch)).filter(
             db.prevent_index_use(MAY_HAVE_ERROR, using=jobs.db)
         )
-        for row in rows.annotate(last_errors=_END_OF_ERRORS).values_list(
+        for row in rows.annotate(last_errors=_END_OF_ERRORS, due=DUE_AT).values_list(
             *("pk", "queue", "task", "status", "round", "claims", "attempts"),
-            *("recoveries", "finished_at", "run_at", "last_errors"),
+            *("recoveries", "finished_at", "due", "last_errors"),
             named=True,
         ):
             entry = _decode_last_entry(row.last_errors)
             if row.status == Status.FAILED or _awaits_retry(row, entry):
                 error = StoredError.from_entry(row.task, entry)
-                at = row.finished_at or error.at or row.run_at
+                at = row.finished_at or error.at or row.due
                 yield JobError(
                     row.pk, row.queue, row.status, row.round, row.claims, at, error
                 )

@@ -49,6 +49,7 @@ from django_leasequeue.private_api.querysets import (
     get_set_operation,
     is_sliced,
 )
+from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
@@ -101,6 +102,9 @@ def _load_deferred_fields(dispatches: list[Dispatch]) -> list[Dispatch]:
     """Load the jobs' database-computed fields, which async code can't load lazily."""
     by_id = {item.job.pk: item.job for item in dispatches}
     missing = {pk: job.get_deferred_fields() for pk, job in by_id.items()}
+    for pk, job in by_id.items():
+        if job.share is not None and "run_at" in missing[pk]:
+            missing[pk].update(DUE_TIME_COLUMNS)
     names = set[str]().union(*missing.values())
     if names:
         [alias] = {job._state.db for job in by_id.values()}
@@ -141,6 +145,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         - `concurrency`: a key (one job at a time), a Concurrency, or a list. Replaces
           the task's.
         - `rate`: a Rate or a list. Replaces the task's.
+        - `share`: a key or a Share, under which the job takes turns. Replaces the task's.
         - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to
           the task's; None disables it.
         - `expires`: seconds or a timedelta from now, or an aware datetime. A job that

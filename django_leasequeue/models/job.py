@@ -9,6 +9,7 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import sync_to_async
@@ -44,6 +45,7 @@ from django_leasequeue.jobs.wait import (
 from django_leasequeue.managers import JobManager, JobQuerySet
 from django_leasequeue.managers.base import alters_data
 from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
+from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS, get_due_time
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
@@ -79,7 +81,7 @@ class Job(models.Model):
     # From -100 to 100. Higher priorities run first.
     priority = models.SmallIntegerField(_("priority"), default=0)
     # The earliest time at which the job may start. Retries, snoozes, manual changes and
-    # duplicate dispatches with `postpone` update it.
+    # duplicate dispatches with `postpone` update it. For a job with a share, see `due_at`.
     run_at = UTCDateTimeField(_("run at"))
     max_attempts = models.PositiveIntegerField(_("max attempts"), default=1)
     # User-defined data that can be used in filters. Workers never read it.
@@ -224,6 +226,14 @@ class Job(models.Model):
     # called, and otherwise NULL. See JobContext.redelivered.
     redelivered = models.BooleanField(_("redelivered"), null=True)
 
+    # Jobs with different shares take turns. Both fields are NULL without a share.
+    share = ExactCharField(_("share"), max_length=MAX_KEY_LENGTH, null=True)
+    share_weight = models.SmallIntegerField(_("share weight"), null=True)
+    # The earlier `run_at` that a worker has given the job as its turn, and the value that
+    # it replaced. See shares/due_times.py.
+    turn_at = UTCDateTimeField(null=True)
+    run_at_before_turn = UTCDateTimeField(null=True)
+
     objects: ClassVar[JobManager] = JobManager()
     if TYPE_CHECKING:
         # Declared for pyright, which can't infer reverse relations.
@@ -293,7 +303,7 @@ class Job(models.Model):
             ),
             # Finds the running jobs that were claimed with a given token, so that their
             # leases can be renewed or released. On PostgreSQL, a migration replaces the
-            # condition: see db/token_index.py.
+            # condition: see db/token_index.py. On MySQL, one adds columns: see db/shares.py.
             PartialIndex(
                 name="leasequeue_token",
                 where={"status": Status.RUNNING.value},
@@ -338,6 +348,13 @@ class Job(models.Model):
                 where={"status": Status.PENDING.value, "limits__isnull": False},
                 fields=["blocked", "suspect", "queue", "priority", *LANE_ORDER],
             ),
+            # Finds the first pending jobs of each share. MySQL doesn't have this index,
+            # and uses "leasequeue_token" instead.
+            PartialIndex(
+                name="leasequeue_shared",
+                where={"status": Status.PENDING.value, "share__isnull": False},
+                fields=["share", "blocked", "queue", "priority", *LANE_ORDER],
+            ),
             # Finds the oldest finished jobs, so that they can be deleted (see
             # jobs/remove.py). The status comes first, so that a search for old
             # successes doesn't scan a month of failures.
@@ -359,6 +376,11 @@ class Job(models.Model):
     def is_final(self) -> bool:
         """Whether the job has succeeded, failed permanently or been cancelled."""
         return self.status in FINAL
+
+    @property
+    def due_at(self) -> datetime:
+        """When the job is or was due. This differs from `run_at` only for a job with a share."""
+        return get_due_time(self)
 
     @property
     def after_group(self) -> str | None:
@@ -510,6 +532,9 @@ class Job(models.Model):
         job. Raises DoesNotExist if the row was deleted, even if another job now has the
         same id.
         """
+        if fields is not None and "run_at" in (fields := set(fields)):
+            # `due_at` needs these columns from the same version of the row.
+            fields.update(DUE_TIME_COLUMNS)
         if from_queryset is None:
             from_queryset = type(self)._base_manager.all()
         queryset = from_queryset.filter(same_job_filter(self))

@@ -240,6 +240,8 @@ def task(
     - `concurrency`: a key such as "tenant:{tenant_id}" to run one job per key at a time, a
       Concurrency for a higher limit, or a list of these.
     - `rate`: a Rate or a list of them, limiting how many jobs start in a window.
+    - `share`: a key such as "tenant:{tenant_id}", or a Share with a weight. Jobs with different
+      keys take turns within a queue and priority.
     - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to the TIMEOUT
       setting; None means no limit. The worker then raises JobTimeout in the task, and kills the
       process if the task keeps running.

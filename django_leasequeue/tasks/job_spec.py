@@ -30,6 +30,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.origins import get_dispatch_origin
+from django_leasequeue.shares import ShareOption, as_share, share_to_column_values
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.arguments import (
     dump_typed_arguments,
@@ -142,6 +143,7 @@ class JobSpec(NamedTuple):
     after: AfterOption = None
     even_if_failed: bool | None = None
     rate: RateOption | None = None
+    share: ShareOption | None = None
 
 
 # The names of the dispatch options.
@@ -291,7 +293,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         )
     key_arguments = args, kwargs
     if may_have_annotated_values(args_text, kwargs_text) and (
-        task.concurrency or task.rate
+        task.concurrency or task.rate or task.share
     ):
         key_arguments = rebuild_arguments(task, args, kwargs)
     limits, supersedes = _get_concurrency_and_rate_columns(
@@ -307,6 +309,10 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         **stored,
         **limits,
     }
+    if spec.share is not None or task.share is not None:
+        values |= share_to_column_values(
+            as_share(spec.share) or task.get_share_for_args(*key_arguments)
+        )
     delay, run_at = clean_start_time(spec.delay, spec.run_at)
     size = len(args_text) + len(kwargs_text)
     for value in stored.values():

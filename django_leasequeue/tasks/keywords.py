@@ -14,6 +14,7 @@ from django_leasequeue.clock import Duration, ExpiresOption, TimeoutOption
 from django_leasequeue.concurrency import ConcurrencyOption, RateOption
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.hooks import Callback
+from django_leasequeue.shares import ShareOption
 from django_leasequeue.tasks.hints import get_option_hint
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, AfterOption, JobSpec
 from django_leasequeue.tasks.recurrence import Recurrence
@@ -35,6 +36,7 @@ class TaskExecutionKeywords(TypedDict, total=False):
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None
     concurrency: ConcurrencyOption | None
     rate: RateOption | None
+    share: ShareOption | None
     schedule: Recurrence | Sequence[Recurrence] | None
     retention: Any
     aliases: str | Sequence[str]
@@ -88,6 +90,7 @@ class DispatchKeywords(PerJobKeywords, total=False):
     timeout: TimeoutOption
     expires: ExpiresOption
     rate: RateOption | None
+    share: ShareOption | None
 
 
 class TaskUsingKeywords(DispatchKeywords, total=False):

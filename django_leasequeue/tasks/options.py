@@ -37,6 +37,7 @@ from django_leasequeue.conf.settings import parse_retention as read_retention
 from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.hooks import CALLBACK_OPTIONS, Callback, check_callback
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.shares import Share, ShareOption, as_share
 from django_leasequeue.tasks.annotations import TaskAnnotations
 from django_leasequeue.tasks.arguments import dump_typed_arguments
 from django_leasequeue.tasks.recurrence import Recurrence
@@ -155,6 +156,8 @@ class TaskOptions:
     # Limits on how many jobs start in a period. Each key is a format string that is
     # filled in with the task's arguments.
     rate: RateOption | None = None
+    # The key under which jobs take turns, also a format string.
+    share: ShareOption | None = None
     # The task's cron() and every() rules, normalized to a tuple of named Recurrence objects.
     schedule: Any = ()
     # How long to keep finished jobs, in the format of the RETENTION setting. The
@@ -260,7 +263,7 @@ class TaskOptions:
             _ = self.signature  # Raises if there is no context parameter.
 
     def _check_dedup_and_limits(self) -> None:
-        """Validate the dedup, concurrency and rate options."""
+        """Validate the dedup, concurrency, rate and share options."""
         if not callable(self.dedup):
             as_dedup(self.dedup)
         if not isinstance(self.concurrency, str | Concurrency | list | tuple | None):
@@ -275,6 +278,9 @@ class TaskOptions:
             validate_key_format(self.name, key, self.signature)
         for rate in self.rates:
             validate_key_format(self.name, rate, self.signature)
+        if share := as_share(self.share):
+            self._set_option("share", share)
+            validate_key_format(self.name, share, self.signature)
 
     def _check_callbacks_and_exceptions(self) -> None:
         """Validate the callbacks, `retry_on` and `discard_on`. Also reject an async atomic task."""
@@ -362,8 +368,9 @@ class TaskOptions:
 
     @property
     def has_argument_dependent_options(self) -> bool:
-        """Whether a job's dedup id, concurrency keys or rates may depend on its arguments."""
-        return (self.dedup, self.concurrency, self.rate) != (None, None, None)
+        """Whether a job's dedup id, limits or share may depend on its arguments."""
+        options = self.dedup, self.concurrency, self.rate, self.share
+        return options != (None, None, None, None)
 
     def get_dedup_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -402,6 +409,14 @@ class TaskOptions:
             with_formatted_key(rate, self.name, self.signature, args, kwargs)
             for rate in self.rates
         ]
+
+    def get_share_for_args(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Share | None:
+        """Return the task's share, with its key formatted from these arguments."""
+        if (share := as_share(self.share)) is None:
+            return None
+        return with_formatted_key(share, self.name, self.signature, args, kwargs)
 
     def get_limits_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]

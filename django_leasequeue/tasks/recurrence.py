@@ -31,6 +31,7 @@ from django_leasequeue.schedules.times import (
     ScheduleTimes,
     build_schedule_times,
 )
+from django_leasequeue.shares import ShareOption, as_share, share_from_json
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.annotations import mark_without_annotations
 from django_leasequeue.validation import (
@@ -78,6 +79,7 @@ class Recurrence:
     dedup: str | Dedup | None = None
     concurrency: ConcurrencyOption | None = None
     rate: RateOption | None = None
+    share: ShareOption | None = None
     missed: str = MISSED_LATEST
     cap: int = DEFAULT_CATCH_UP_LIMIT
     overlap: str = OVERLAP_SKIP
@@ -128,6 +130,7 @@ class Recurrence:
                 "rate",
                 normalize_rate_option(limit_option_from_json(Rate, self.rate)),
             )
+        object.__setattr__(self, "share", share_from_json(self.share))
         build_schedule_times(
             self.kind, self.text, self.zone, _EPOCH, self.starts, self.ends
         )
@@ -155,6 +158,7 @@ class Recurrence:
             "dedup": _dedup_as_json(self.dedup),
             "concurrency": _limits_as_json(self.concurrency),
             "rate": _limits_as_json(self.rate),
+            "share": asdict(share) if (share := as_share(self.share)) else None,
         }
         chosen = {key: value for key, value in options.items() if value is not None}
         return chosen | self._clean_time_limits()
@@ -205,8 +209,8 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
     - `name`: the schedule's name, by default the task's.
     - `args`, `kwargs`: JSON values, the same for each run. To vary them, use
       signals.before_schedule.
-    - `queue`, `priority`, `max_attempts`, `group`, `meta`, `dedup`, `concurrency`, `rate`: see
-      `Job.objects.dispatch`.
+    - `queue`, `priority`, `max_attempts`, `group`, `meta`, `dedup`, `concurrency`, `rate`,
+      `share`: see `Job.objects.dispatch`.
     - `timeout`, `expires`: as for a task; `expires` counts from the scheduled time.
     - `missed`: how to handle runs that were due while no worker was running. "latest" (default)
       runs the last one, "all" runs the last `cap` (default 100), and "none" skips any that is

@@ -15,6 +15,7 @@ from django_leasequeue.clock import Inherit
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.origins import get_dispatch_origin
+from django_leasequeue.shares import Share
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.job_spec import (
     DEFAULT_OPTION_VALUES,
@@ -38,6 +39,7 @@ _IMMUTABLE_TYPES = (
     Inherit,
     Dedup,
     Group,
+    Share,
 )
 _get_prepared_job_fields = attrgetter(*PreparedJob.__dataclass_fields__)
 

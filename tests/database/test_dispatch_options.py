@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from django_leasequeue import Dedup, Rate
+from django_leasequeue import Dedup, Rate, Share
 from django_leasequeue.models.job import Dependency, GroupWait, Job
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES
 from tests.support.factories import JobFactory
@@ -32,6 +32,7 @@ EXAMPLES = {
     "after": lambda n: [Job.objects.order_by("pk")[n].pk],
     "even_if_failed": lambda n: n == 1,
     "rate": lambda n: [Rate(f"t{n}", 1, per=1)],
+    "share": lambda n: Share(f"t{n}", weight=n + 1),
 }
 
 

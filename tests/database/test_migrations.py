@@ -174,6 +174,8 @@ def test_partial_indexes(name):
     columns, where = INDEXES[name]
     partial = connections["default"].features.supports_partial_indexes
     expected = columns if partial else [*sorted(where), *columns]
+    if name == "leasequeue_token" and not partial:
+        expected[2:2] = ["share", "blocked", "queue", "priority", "run_at"]
     assert get_constraint(name)["columns"] == expected
     assert not get_constraint(name)["unique"]
 

@@ -1,0 +1,22 @@
+import django_leasequeue.db
+from django.db import migrations
+
+from django_leasequeue.operations import AddPartialIndex, IndexShares
+
+
+class Migration(migrations.Migration):
+
+    # So that PostgreSQL builds the index while jobs are written.
+    atomic = False
+
+    dependencies = [
+        ('leasequeue', '0039_shares'),
+    ]
+
+    operations = [
+        AddPartialIndex(
+            model_name='job',
+            index=django_leasequeue.db.PartialIndex(fields=['share', 'blocked', 'queue', 'priority', 'run_at', 'id'], name='leasequeue_shared', where={'share__isnull': False, 'status': 'pending'}),
+        ),
+        IndexShares(),
+    ]
