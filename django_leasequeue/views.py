@@ -1,11 +1,12 @@
-"""Views that serve health and metrics to monitoring systems. See docs/monitoring.md.
+"""Views for monitoring systems (docs/monitoring.md) and cron services (docs/deployment.md).
 
-Access requires either the permission to view jobs or the token set in the project's
-URLconf.
+Access requires the token set in the project's URLconf. For health and metrics, the
+permission to view jobs is enough.
 """
 
 import hmac
 import logging
+from collections.abc import Sequence
 from http import HTTPStatus
 from importlib.util import find_spec
 from typing import Any
@@ -17,10 +18,16 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.cache import never_cache
+from django.views.decorators.csrf import csrf_exempt
 
-from django_leasequeue.clock import to_seconds
+from django_leasequeue import routing
+from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.conf import conf
+from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits, health, overview
+from django_leasequeue.validation import as_name_tuple
+from django_leasequeue.worker.options import WorkerOptions
 
 logger = logging.getLogger("django_leasequeue.views")
 
@@ -28,19 +35,12 @@ logger = logging.getLogger("django_leasequeue.views")
 MIN_TOKEN_LENGTH = 16
 
 
-# Monitoring probes can't use a login page, so unauthorized requests get a 403 instead
-# of a redirect.
-@method_decorator([login_not_required, never_cache], name="dispatch")
-class MonitoringView(View):
-    """Base class for monitoring views, restricted to users with permission to view jobs.
+class _TokenView(View):
+    """Base class for views that a service calls with a bearer token."""
 
-    `as_view(token=...)` also allows requests with `Authorization: Bearer TOKEN`.
-    `as_view(database=...)` sets the database alias; by default the routers choose it.
-    """
-
-    http_method_names = ["get", "head", "options"]
     token: str | None = None
     database: str | None = None
+    _token_advice = "Pass None to disable token access."
 
     @classmethod
     def as_view(cls, **initkwargs: Any) -> Any:
@@ -55,15 +55,14 @@ class MonitoringView(View):
 
     @classmethod
     def _check_options(cls, initkwargs: dict[str, Any]) -> None:
-        """Check the arguments of as_view(), and convert `window` to seconds."""
+        """Check the arguments of as_view()."""
         token = initkwargs.get("token", cls.token)
         if token is not None and (
             not isinstance(token, str) or len(token.strip()) < MIN_TOKEN_LENGTH
         ):
             raise ImproperlyConfigured(
                 f"The token of {cls.__name__} must be a string of at least {MIN_TOKEN_LENGTH} "
-                "characters, for example from secrets.token_urlsafe(). Pass None to disable "
-                "token access."
+                f"characters, for example from secrets.token_urlsafe(). {cls._token_advice}"
             )
         if token is not None and not token.strip().isprintable():
             raise ImproperlyConfigured(
@@ -75,6 +74,38 @@ class MonitoringView(View):
             raise ImproperlyConfigured(
                 f"The database of {cls.__name__} is {database!r}, which is not in DATABASES."
             )
+
+    def _has_valid_token(self, request: HttpRequest) -> bool:
+        # Strip the token: a secret read from a file often ends in a newline, and
+        # servers strip whitespace from headers.
+        expected = (self.token or "").strip()
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        if not expected or scheme.lower() != "bearer":
+            return False
+        received = token.strip(" \t").encode()
+        # Servers decode headers as Latin-1, but most clients send UTF-8.
+        spellings = (expected, expected.encode().decode("latin-1"))
+        return any(
+            hmac.compare_digest(received, spelling.encode()) for spelling in spellings
+        )
+
+
+# Monitoring probes can't use a login page, so unauthorized requests get a 403 instead
+# of a redirect.
+@method_decorator([login_not_required, never_cache], name="dispatch")
+class MonitoringView(_TokenView):
+    """Base class for monitoring views, restricted to users with permission to view jobs.
+
+    `as_view(token=...)` also allows requests with `Authorization: Bearer TOKEN`.
+    `as_view(database=...)` sets the database alias; by default the routers choose it.
+    """
+
+    http_method_names = ["get", "head", "options"]
+
+    @classmethod
+    def _check_options(cls, initkwargs: dict[str, Any]) -> None:
+        """Also check `limits`, and convert `window` to seconds."""
+        super()._check_options(initkwargs)
         if not isinstance(initkwargs.get("limits", Limits()), Limits):
             raise ImproperlyConfigured(
                 f"The limits of {cls.__name__} must be a Limits, such as Limits(max_age=600)."
@@ -92,7 +123,7 @@ class MonitoringView(View):
             logger.exception("The user's session or permissions could not be read.")
             return _unavailable_response()
         if not is_allowed:
-            return JsonResponse({"status": "refused"}, status=HTTPStatus.FORBIDDEN)
+            return _refused_response()
         return super().dispatch(request, *args, **kwargs)
 
     def get(self, request: HttpRequest) -> HttpResponse:
@@ -112,19 +143,9 @@ class MonitoringView(View):
         """Return the response's data and HTTP status."""
         raise NotImplementedError
 
-    def _has_valid_token(self, request: HttpRequest) -> bool:
-        # Strip the token: a secret read from a file often ends in a newline, and
-        # servers strip whitespace from headers.
-        expected = (self.token or "").strip()
-        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-        if not expected or scheme.lower() != "bearer":
-            return False
-        received = token.strip(" \t").encode()
-        # Servers decode headers as Latin-1, but most clients send UTF-8.
-        spellings = (expected, expected.encode().decode("latin-1"))
-        return any(
-            hmac.compare_digest(received, spelling.encode()) for spelling in spellings
-        )
+
+def _refused_response() -> JsonResponse:
+    return JsonResponse({"status": "refused"}, status=HTTPStatus.FORBIDDEN)
 
 
 def _unavailable_response() -> JsonResponse:
@@ -179,3 +200,76 @@ def _wants_prometheus_format(request: HttpRequest) -> bool:
     return request.GET.get("format") == "prometheus" or any(
         media_type in accepted for media_type in formats
     )
+
+
+@method_decorator([csrf_exempt, login_not_required, never_cache], name="dispatch")
+class RunJobsView(_TokenView):
+    """Fire due schedules and run jobs during a POST request, as `runjobs --for` does.
+
+    `token` is required. Jobs are claimed for at most `duration` seconds, and the response
+    waits `shutdown_timeout` seconds more for them to finish. The other attributes are the
+    options of runjobs. See docs/deployment.md.
+    """
+
+    http_method_names = ["post"]
+    _token_advice = "The view requires one, since it runs jobs."
+    # Together these are below 30 seconds, the request timeout of Gunicorn and Heroku.
+    duration: Duration = 20
+    shutdown_timeout: Duration = 5
+    queues: str | Sequence[str] = "*"
+    exclude: str | Sequence[str] = ""
+    threads: int | None = None
+    async_tasks: int | None = None
+
+    @classmethod
+    def _check_options(cls, initkwargs: dict[str, Any]) -> None:
+        view = cls(**initkwargs)
+        super()._check_options({"token": view.token or "", "database": view.database})
+        try:
+            view._build_worker_options()
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"{cls.__name__}: {error}") from None
+
+    def post(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Respond with 200 and the counts of outcomes, or 503 if the worker couldn't work."""
+        if not self._has_valid_token(request):
+            return _refused_response()
+        # Imported here, since most web processes never run a worker.
+        from django_leasequeue.worker.web import run_in_web_process
+
+        report = run_in_web_process(self._build_worker_options())
+        is_broken = report.status == "error"
+        return JsonResponse(
+            {"status": report.status, **report.counts, "running": report.running},
+            status=HTTPStatus.SERVICE_UNAVAILABLE if is_broken else HTTPStatus.OK,
+        )
+
+    def _build_worker_options(self) -> WorkerOptions:
+        queues, exclude = (
+            ",".join(as_name_tuple(names)) for names in (self.queues, self.exclude)
+        )
+        selection, database = QueueSelection.parse(queues, exclude), self.database
+        if not database and selection.named_queues:
+            advice = "Add a view for each database."
+            database = routing.get_common_database(selection.queues, advice)
+        return WorkerOptions(
+            queues=queues,
+            exclude=exclude,
+            database=database or router.db_for_write(Job),
+            processes=1,
+            threads=self._get_count("threads"),
+            async_tasks=self._get_count("async_tasks"),
+            shutdown_timeout=to_seconds(
+                self.shutdown_timeout, label="shutdown_timeout"
+            ),
+            duration=to_seconds(self.duration, label="duration"),
+            drain=True,
+            in_web_process=True,
+        )
+
+    def _get_count(self, name: str) -> int:
+        """Return an integer attribute, which defaults to the setting of the same name."""
+        value = getattr(conf if getattr(self, name) is None else self, name)
+        if isinstance(value, bool) or not isinstance(value, int):
+            raise TypeError(f"{name} must be an integer, not {value!r}.")
+        return value

@@ -57,6 +57,7 @@ from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
     JOB_RELEASE_TIMEOUT_SECONDS,
+    NOTHING_IS_DUE,
     StopLevel,
     StopState,
     create_stop_signal_handler,
@@ -97,7 +98,7 @@ class InProcessWorker:
         self.max_held_jobs = options.max_held_jobs
         self._drain_progress = progress
         self._loop_wakeup = Wakeup()
-        self.stop = StopState(self._loop_wakeup.wake)
+        self.stop = StopState(self._loop_wakeup.wake, options.duration)
         self._held_runs = HeldRuns()
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self.name = generate_worker_name()
@@ -144,12 +145,15 @@ class InProcessWorker:
         """
         if self._heartbeat is None:
             return contextlib.nullcontext()
-        on_change = partial(self._heartbeat.set_stalled, self.name)
-        report = watchdog.StallLogger(self.name, on_change)
+        report = watchdog.StallLogger(self.name, self._set_stalled)
         # Ignore any threads that an earlier worker in this process has left behind.
         return watchdog.run_watchdog(
             self._options.database, report, ignored=get_active_watches()
         )
+
+    def _set_stalled(self, is_stalled: bool) -> None:
+        assert self._heartbeat is not None
+        self._heartbeat.set_stalled(self.name, is_stalled)
 
     def _run_job_loop(self) -> int:
         """Run the job loop; return the number of unfinished jobs and callbacks.
@@ -182,7 +186,10 @@ class InProcessWorker:
         seconds, stop_is_shown = self._options.shutdown_timeout, False
         # Python runs signal handlers only in the main thread, between bytecodes, so
         # wait in short intervals.
-        while not wait([done], _SIGNAL_POLL_SECONDS).done:
+        while not wait(
+            [done], min(_SIGNAL_POLL_SECONDS, self.stop.planned_stop_at - clock.now())
+        ).done:
+            self._request_stop_if_due()
             if self.stop.is_requested and not stop_is_shown:
                 stop_is_shown = True
                 runs = self._held_runs.get_unfinished_runs()
@@ -195,6 +202,9 @@ class InProcessWorker:
             if clock.now() >= self.stop.get_deadline(seconds) + EXIT_GRACE_SECONDS:
                 return 1
         return done.result()
+
+    def _request_stop_if_due(self) -> None:
+        self.stop.request_if_time_is_up()
 
     def _ignore_event(self, *args: Any, **kwargs: Any) -> None:
         """Ignore a notification that only matters to a worker with a supervisor."""
@@ -227,7 +237,7 @@ class InProcessWorker:
 
     def report_idle(self) -> None:
         if self._options.drain:
-            self.stop.request(StopLevel.GRACEFUL, "nothing is due")
+            self.stop.request(StopLevel.GRACEFUL, NOTHING_IS_DUE)
 
     # The thread that renews the leases reports events through the following methods.
 

@@ -19,6 +19,7 @@ from django_leasequeue.jobs.causes import truncate_to_first_line
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.loggers import LogCall, PackageLogger
 from django_leasequeue.outcomes import (
+    OUTCOME_NAMES,
     Cancelled,
     Failed,
     Outcome,
@@ -51,6 +52,9 @@ _LABEL_BY_OUTCOME_TYPE: dict[type[Outcome], str] = {
     Released: RELEASED,
 }
 OUTCOME_LABELS = (*_LABEL_BY_OUTCOME_TYPE.values(), LOST)
+OUTCOME_NAME_BY_LABEL = {
+    _LABEL_BY_OUTCOME_TYPE.get(kind, LOST): name for kind, name in OUTCOME_NAMES.items()
+}
 
 
 class _WorkerLogger(PackageLogger):

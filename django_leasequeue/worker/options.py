@@ -94,6 +94,8 @@ class WorkerOptions:
                 "shutdown_timeout",
                 f"must be 0 or more seconds, not {self.shutdown_timeout:g}.",
             )
+        if self.duration is not None and not self.duration > 0:
+            raise InvalidOption("duration", "must be more than 0 seconds.")
         if not isinstance(self.prefetch, bool | None):
             raise InvalidOption(
                 "prefetch", f"must be True or False, not {self.prefetch!r}."

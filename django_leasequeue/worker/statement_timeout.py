@@ -54,7 +54,7 @@ _connection_timeouts: weakref.WeakKeyDictionary[Any, float] = (
     weakref.WeakKeyDictionary()
 )
 _lock = threading.Lock()
-_watchdog_started = False
+_watchdog_started = _watchdog_should_exit = False
 
 
 class StatementTimeout:
@@ -128,9 +128,9 @@ class StatementTimeout:
             raise
 
     def _set_deadline(self, connection: Any, seconds: float) -> None:
-        _start_watchdog()
         deadline = clock.now() + seconds
         with _lock:
+            _start_watchdog()
             _active_database_calls[id(self)] = connection, deadline
 
     def is_outage(self, error: Error) -> bool:
@@ -237,22 +237,31 @@ def _set_session_timeouts(connection: Any, **_: Any) -> None:
 
 
 def _start_watchdog() -> None:
+    """Start the watchdog thread unless it is running. The caller must hold the lock."""
     global _watchdog_started
+    if not _watchdog_started:
+        name = "leasequeue-watchdog"
+        threading.Thread(target=_abort_overdue_calls, name=name, daemon=True).start()
+        _watchdog_started = True
+
+
+def stop_watchdog_when_idle() -> None:
+    """Let the watchdog thread exit once no call is in progress. A later call restarts it."""
+    global _watchdog_should_exit
     with _lock:
-        if not _watchdog_started:
-            name = "leasequeue-watchdog"
-            threading.Thread(
-                target=_abort_overdue_calls, name=name, daemon=True
-            ).start()
-            _watchdog_started = True
+        _watchdog_should_exit = _watchdog_started
 
 
 def _abort_overdue_calls() -> None:
+    global _watchdog_started, _watchdog_should_exit
     pause = threading.Event()
     while True:
         pause.wait(_WATCHDOG_INTERVAL_SECONDS)
         now = clock.now()
         with _lock:
+            if _watchdog_should_exit and not _active_database_calls:
+                _watchdog_started = _watchdog_should_exit = False
+                return
             overdue = [
                 key
                 for key, (_, deadline) in _active_database_calls.items()

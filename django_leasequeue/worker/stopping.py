@@ -68,6 +68,10 @@ def handle_stop_signals(
         yield install_handlers
 
 
+# The reasons for which a worker stops by itself, with --drain or --for.
+NOTHING_IS_DUE, TIME_IS_UP = "nothing is due", "its time is up"
+
+
 class StopLevel(IntEnum):
     """The urgency of a stop request. A worker's level never decreases."""
 
@@ -82,10 +86,11 @@ class StopState:
     """Records whether a worker has been asked to stop, how urgently, and why.
 
     `wake()` is called whenever the request becomes more urgent. No method takes a lock,
-    so signal handlers may call them.
+    so signal handlers may call them. `duration` is the value of --for.
     """
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None], duration: float | None = None) -> None:
+        self._time_is_up_at = inf if duration is None else clock.now() + duration
         self.level = StopLevel.NONE
         self.reason = ""
         # The `clock.now()` time of the first stop request.
@@ -105,6 +110,16 @@ class StopState:
         if level is StopLevel.IMMEDIATE:
             self._immediate_stop_requested_at = clock.now()
         self._wake_callback()
+
+    @property
+    def planned_stop_at(self) -> float:
+        """The `clock.now()` time at which to call request_if_time_is_up(), or infinity."""
+        return inf if self.is_requested else self._time_is_up_at
+
+    def request_if_time_is_up(self) -> None:
+        """Request a graceful stop if the worker's duration has passed."""
+        if clock.now() >= self.planned_stop_at:
+            self.request(StopLevel.GRACEFUL, TIME_IS_UP)
 
     def retire(self, reason: str) -> None:
         """Make the process stop claiming and exit once its jobs finish, however long they take."""
@@ -136,9 +151,14 @@ class StopState:
 
 def create_stop_signal_handler(stop: StopState) -> Callable[[signal.Signals], None]:
     """Return a signal handler: the first signal stops gracefully, the second immediately."""
+    was_signalled = False
 
     def handle(number: signal.Signals) -> None:
-        level = StopLevel.IMMEDIATE if stop.is_requested else StopLevel.GRACEFUL
+        nonlocal was_signalled
+        # The sender of a first signal can't know that the worker's time has just run out.
+        is_urgent = was_signalled or (stop.is_requested and stop.reason != TIME_IS_UP)
+        was_signalled = True
+        level = StopLevel.IMMEDIATE if is_urgent else StopLevel.GRACEFUL
         stop.request(level, number.name)
 
     return handle
@@ -162,6 +182,8 @@ def describe_graceful_stop(stop: StopState, running: int, seconds: float) -> str
     if stop.level is not StopLevel.GRACEFUL or not running:
         return ""
     jobs = "1 running job has" if running == 1 else f"{running} running jobs have"
+    if stop.reason == TIME_IS_UP:
+        return f"{jobs} {seconds:g} s to finish." if seconds < inf else ""
     second = "Ctrl-C" if stop.reason == "SIGINT" else "signal"
     return (
         f"{jobs} {seconds:g} s to finish. A second {second} stops the worker immediately, and "

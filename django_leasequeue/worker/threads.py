@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
 from django_leasequeue import loggers
@@ -75,6 +76,20 @@ class BackgroundThread:
 
 # The exit status after an essential thread has failed: EX_SOFTWARE in sysexits.h.
 THREAD_FAILURE_EXIT_CODE = 70
+_failure_handlers: list[Callable[[], None]] = []
+
+
+@contextmanager
+def handle_thread_failures(handler: Callable[[], None]) -> Iterator[None]:
+    """Call `handler` instead of exiting if an essential thread created during the block fails.
+
+    This applies to the whole process, so overlapping blocks may all have their handlers called.
+    """
+    _failure_handlers.append(handler)
+    try:
+        yield
+    finally:
+        _failure_handlers.remove(handler)
 
 
 def create_essential_thread(
@@ -85,12 +100,30 @@ def create_essential_thread(
     Exiting makes the failure visible. Otherwise the process would look healthy
     although, for example, it no longer stores outcomes or renews leases.
     """
+    handlers = _failure_handlers.copy()
     return threading.Thread(
-        target=call_and_exit_on_error,
+        target=partial(_call_and_report_error, handlers)
+        if handlers
+        else call_and_exit_on_error,
         args=(call_without_tracing, target, *args),
         name=name,
         daemon=True,
     )
+
+
+def _call_and_report_error(
+    handlers: list[Callable[[], None]], target: Callable[..., object], *args: Any
+) -> None:
+    try:
+        target(*args)
+    except BaseException:
+        logger.critical(
+            "The thread %s failed. Its worker depends on it and is stopping.",
+            threading.current_thread().name,
+            exc_info=True,
+        )
+        for handler in handlers:
+            handler()
 
 
 def call_and_exit_on_error(target: Callable[..., object], *args: Any) -> None:

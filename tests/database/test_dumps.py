@@ -19,6 +19,7 @@ from django_leasequeue.models import (
     Step,
     Submission,
     Tally,
+    TimedWorker,
     WaitingJob,
     WaitingLine,
 )
@@ -58,6 +59,7 @@ def create_rows():
         job_id=job.pk, token=uuid4(), worker="w", requested_at=now, reply={"a": 1}
     )
     Tally.objects.create(minute=now)
+    TimedWorker.objects.create(pk="a", last_started_at=now, recent_starts=[1.5])
     KnownError.objects.create(pk="a", first_seen_at=now, last_seen_at=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()

@@ -20,6 +20,7 @@ from django.db import Error, InterfaceError, OperationalError, connections
 
 from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.servers import check_server_product
+from django_leasequeue.clock import to_seconds
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import is_same_database_in_subprocess
 from django_leasequeue.exceptions import JobNotRunnable
@@ -34,8 +35,10 @@ from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
+    parse_duration_argument,
 )
 from django_leasequeue.models import Job
+from django_leasequeue.parsing import parse_duration
 from django_leasequeue.tasks import registry
 from django_leasequeue.user_code import StoppedBySignal
 from django_leasequeue.worker import log, output, threads
@@ -49,6 +52,7 @@ from django_leasequeue.worker.drain import (
     count_due_jobs,
     create_progress_display,
     describe_pending_jobs,
+    format_outcome_counts,
 )
 from django_leasequeue.worker.log import escape_for_terminal, logger
 from django_leasequeue.worker.options import InvalidOption, WorkerOptions
@@ -59,6 +63,7 @@ from django_leasequeue.worker.statement_timeout import (
 )
 from django_leasequeue.worker.stopping import handle_stop_signals
 from django_leasequeue.worker.threads import without_tracing
+from django_leasequeue.worker.timed import record_timed_start
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.in_process import InProcessWorker
@@ -124,6 +129,14 @@ class Command(StrictOptionsCommand):
             action="store_true",
             help="Run all due jobs, then exit. The exit code is 1 if any job failed, otherwise "
             "0.",
+        )
+        parser.add_argument(
+            "--for",
+            action=KeepLastValueAction,
+            dest="duration",
+            type=parse_duration_argument,
+            help="Fire due schedules and run jobs until nothing is due or this time, such as "
+            "50s, is up. Then stop as on SIGTERM. For hosts that have cron but no worker.",
         )
         parser.add_argument(
             "--job",
@@ -229,11 +242,19 @@ class Command(StrictOptionsCommand):
             self._run_single_job(options)
             return
         worker_class = _get_worker_class(options, arguments["in_process"])
+        if options.duration is not None:
+            try:
+                options = record_timed_start(options)
+            except Error as error:
+                text = escape_for_terminal(error, lines=True)
+                raise CommandError(f"The database is unavailable: {text}") from error
+        # --for drains too, but without the report and the exit code of --drain.
+        is_drain = arguments["drain"]
         progress = DrainProgress(
             create_progress_display(
                 _query_ignoring_database_errors(count_due_jobs, options, 0)
             )
-            if options.drain
+            if is_drain
             else None
         )
         # Close this thread's database connections. They would stay idle, since the
@@ -242,12 +263,16 @@ class Command(StrictOptionsCommand):
         worker = worker_class(options, progress)
         try:
             still_running = worker.run()
+            if options.duration is not None and not is_drain:
+                logger.info(
+                    "Runs: %s.", format_outcome_counts(progress.counts) or "none"
+                )
         except TooManyThreads as error:
             raise CommandError(f"{error} Use a lower value for --threads.") from error
         finally:
             # Flush the log first, so that the summary is printed after it.
             output.flush(worker.stop.seconds_left(options.shutdown_timeout))
-            can_query_remaining = options.drain and worker.is_database_responsive
+            can_query_remaining = is_drain and worker.is_database_responsive
             progress.close(
                 _query_ignoring_database_errors(describe_pending_jobs, options, "")
                 if can_query_remaining
@@ -255,7 +280,7 @@ class Command(StrictOptionsCommand):
             )
         if worker.gave_up_draining:
             raise CommandError("The child processes died during startup.", returncode=1)
-        failed = progress.failed_count if options.drain else 0
+        failed = progress.failed_count if is_drain else 0
         # Skip the normal shutdown if jobs are still running or the database is
         # unresponsive. A thread that is stuck in a job or a query would keep the
         # process alive.
@@ -446,6 +471,11 @@ _CONFLICTING_OPTIONS = (
         "is for a long-running worker and can't be used with --stop-after.",
     ),
     ("drain", "reload", "is for a long-running worker and can't be used with --drain."),
+    (
+        "duration",
+        "reload",
+        "is for a long-running worker and can't be used with --for.",
+    ),
 )
 # Options that can't be combined with --job, and their default values.
 _OPTIONS_INCOMPATIBLE_WITH_JOB = {
@@ -456,6 +486,7 @@ _OPTIONS_INCOMPATIBLE_WITH_JOB = {
     "async_tasks": None,
     "prefetch": None,
     "drain": False,
+    "duration": None,
     "stop_after": None,
     "max_jobs": None,
     "max_memory": None,
@@ -499,6 +530,8 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
             f"There is no database {database!r}. DATABASES has {', '.join(connections)}."
         )
     arguments = {**arguments, "database": database}
+    if arguments["duration"] is not None:
+        arguments |= {"duration": _clean_duration(arguments["duration"]), "drain": True}
     for name in ("queues", "exclude"):
         if isinstance(arguments[name], list | tuple):  # call_command() may pass a list.
             arguments[name] = ",".join(arguments[name])
@@ -525,6 +558,16 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
     return replace(options, database=database)
 
 
+def _clean_duration(value: Any) -> float:
+    """Return --for in seconds. call_command() may pass a string, a number or a timedelta."""
+    try:
+        if isinstance(value, str):
+            return parse_duration(value)
+        return to_seconds(value, label="the duration")
+    except (TypeError, ValueError) as error:
+        raise CommandError(f"--for: {error}") from error
+
+
 def _reject_child_process_options(arguments: dict[str, Any]) -> None:
     """Raise CommandError for an option that needs child processes."""
     names = [
@@ -542,7 +585,7 @@ def _reject_child_process_options(arguments: dict[str, Any]) -> None:
 
 
 def _format_option_flag(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
+    return "--for" if name == "duration" else f"--{name.replace('_', '-')}"
 
 
 def warn_about_unknown_queues(options: WorkerOptions) -> None:
@@ -575,6 +618,7 @@ def warn_about_unknown_queues(options: WorkerOptions) -> None:
     selection = options.selection
     if (
         options.drain
+        and options.duration is None
         and not selection.has_wildcard
         and len(unknown) == len(selection.named_queues)
     ):

@@ -33,7 +33,7 @@ from django_leasequeue.worker.child.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.child.run_counter import RunCounter
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, Run
-from django_leasequeue.worker.child.thread_pool import ThreadPool
+from django_leasequeue.worker.child.thread_pool import ThreadPool, TooManyThreads
 from django_leasequeue.worker.child.timeout_policy import TimeoutPolicy
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.database_outage import DatabaseReachability
@@ -105,9 +105,15 @@ class Executor:
             options.database, self._on_outcomes_stored, lambda: self.free_capacity < 0
         )
         self.timeout_policy = TimeoutPolicy(link, held_runs, stop)
-        self._thread_pool = thread_pool_class(
-            options.threads, self._run_sync_job, self._on_capacity_freed
-        )
+        try:
+            self._thread_pool = thread_pool_class(
+                options.threads, self._run_sync_job, self._on_capacity_freed
+            )
+        except TooManyThreads:
+            # A web process outlives this error.
+            self._outcome_writer.close(_THREAD_JOIN_TIMEOUT_SECONDS)
+            self.timeout_policy.close()
+            raise
         self._coroutine_pool = CoroutinePool(
             options.async_tasks,
             self._run_async_job_with_stall_watch,

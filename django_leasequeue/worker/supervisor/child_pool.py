@@ -244,6 +244,11 @@ class ChildPool:
         return None
 
     @property
+    def has_failed_start(self) -> bool:
+        """Whether a child has died before it started any job."""
+        return any(slot.consecutive_failed_starts for slot in self._slots)
+
+    @property
     def is_crash_looping(self) -> bool:
         """Whether a child and its replacements keep dying before they start any job."""
         return any(

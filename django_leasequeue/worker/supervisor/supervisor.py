@@ -36,6 +36,8 @@ from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
     JOB_RELEASE_TIMEOUT_SECONDS,
+    NOTHING_IS_DUE,
+    TIME_IS_UP,
     StopLevel,
     StopState,
     create_stop_signal_handler,
@@ -74,10 +76,11 @@ class Supervisor:
     def __init__(self, options: WorkerOptions, progress: DrainProgress) -> None:
         self._options = options
         self._wakeup_pipe = SelfPipe()
-        self.stop = StopState(self._wakeup_pipe.wake)
+        self.stop = StopState(self._wakeup_pipe.wake, options.duration)
         # Whether --drain was aborted because children kept crashing, and whether the
         # database still responded at shutdown.
         self.gave_up_draining, self.is_database_responsive = False, True
+        self._was_any_child_ready = False
         # The shutdown level that has been sent to the children.
         self._stop_level_sent_to_children = StopLevel.NONE
         # The time at which the supervisor exits even if children are still running.
@@ -135,6 +138,7 @@ class Supervisor:
                     # tell the children to stop. A stopping child might never call them.
                     self._send_killed_runs_to_child()
                     self._check_drain_finished()
+                    self.stop.request_if_time_is_up()
                     self._child_pool.stop_idle_isolated_child()
                     self._enforce_memory_limit()
                     self._check_for_stalls()
@@ -142,6 +146,12 @@ class Supervisor:
                     self._kill_overdue_children()
             finally:
                 self._shut_down()
+        if self.stop.reason == TIME_IS_UP and not self._was_any_child_ready:
+            self.gave_up_draining = self._child_pool.has_failed_start
+            logger.warning(
+                "The time was up before a child process was ready, so no job has run. "
+                "Use a higher value for --for, or add --in-process."
+            )
         logger.info(
             "The worker has stopped: %s.", self.stop.reason or "all jobs are done"
         )
@@ -162,6 +172,7 @@ class Supervisor:
         """Wait for the next event or deadline, then handle child messages and queued calls."""
         due_at = min(
             self._exit_deadline,
+            self.stop.planned_stop_at,
             self._child_pool.get_next_start_or_kill_time(),
             self._next_memory_check_at,
             self._next_stall_check_at,
@@ -193,7 +204,7 @@ class Supervisor:
         for slot, child in self._child_pool.get_running_children():
             self._read_child_messages(slot, child)
         if self._child_pool.is_idle:
-            self.stop.request(StopLevel.GRACEFUL, "nothing is due")
+            self.stop.request(StopLevel.GRACEFUL, NOTHING_IS_DUE)
 
     def _request_child_for_isolated_jobs(self) -> None:
         if not self.stop.is_requested:
@@ -551,7 +562,7 @@ class Supervisor:
             case {"do": "tasks", "names": names}:
                 child.task_names += names
             case {"do": "ready", "name": name}:
-                child.worker_name = name
+                child.worker_name, self._was_any_child_ready = name, True
                 child.can_report_stacks = message.get("stacks", False)
                 self._heartbeat.register(
                     name, child.pid, child.task_names, lambda: child.usage

@@ -1,0 +1,23 @@
+"""The start of a timed worker, which `runjobs --for` and RunJobsView have in common."""
+
+from dataclasses import replace
+
+from django_leasequeue.jobs.timed_workers import record_start
+from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.statement_timeout import (
+    StatementTimeout,
+    remove_statement_timeout,
+)
+
+
+def record_timed_start(options: WorkerOptions) -> WorkerOptions:
+    """Record the worker's start, and return its options with their `start_interval`.
+
+    Database errors propagate, so that the cron service learns of an outage.
+    """
+    try:
+        with StatementTimeout(options.database):
+            interval = record_start(options.database, options.selection)
+    finally:
+        remove_statement_timeout(options.database)
+    return replace(options, start_interval=interval)

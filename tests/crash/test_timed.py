@@ -1,0 +1,86 @@
+"""Timed workers in real processes, which overlap, run out of time and are killed."""
+
+import pytest
+
+from django_leasequeue import every
+from django_leasequeue.models import Job, Worker
+from tests import tasks
+from tests.models import Effect
+from tests.support import documents
+from tests.support.processes import ROOT
+from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
+from tests.support.timed_workers import DURATIONS, call_view
+from tests.support.workers import expire_leases, status_counts
+
+CALL_VIEW = "from tests.support.timed_workers import call_view; print(call_view())"
+
+
+@pytest.fixture
+def start(worker_process):
+    """Return a function that starts the view, or the manual's command with a further option."""
+    [crontab] = documents.blocks("sh", (ROOT / "docs/deployment.md").read_text())
+
+    def start(mode):
+        if mode == "view":
+            return worker_process("-c", CALL_VIEW, command="shell")
+        return worker_process(*crontab.partition("runjobs")[2].split(), mode)
+
+    return start
+
+
+@pytest.mark.parametrize(
+    "mode", ["--processes=1", pytest.param("view", marks=pytest.mark.slow)]
+)
+def test_job_of_killed_call_is_run_by_a_later_call(start, announcement, mode):
+    rule = every(hours=1, args=[announcement.path])
+    create_schedule(
+        rule, task=tasks.announce_then_wait.name, ago=INTERVAL + HALF_INTERVAL
+    )
+    process = start(mode)
+    announcement.wait()
+    assert call_view() == {"status": "drained"}
+    process.kill()
+    expire_leases(Job.objects.all())
+    announcement.release()
+    assert call_view() == {"status": "drained", "succeeded": 1}
+    assert Job.objects.get().recoveries == 1
+
+
+@pytest.mark.slow
+def test_overlapping_processes_run_each_tick_once(start):
+    rule = every(hours=1, missed="all", overlap="allow", args=["tick"])
+    for name in "abcd":
+        ago = 50 * INTERVAL + HALF_INTERVAL
+        create_schedule(rule, name=name, task=tasks.record_effect.name, ago=ago)
+    tasks.fail.using(max_attempts=1).dispatch()
+    Job.objects.update(suspect=1, recoveries=1)
+    for process in [start(mode) for mode in ("--processes=2", "--in-process", "view")]:
+        assert process.wait() == 0, process.output
+    assert status_counts() == {"succeeded": 200, "failed": 1}
+    assert Effect.objects.count() == 200 and not Worker.objects.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
+def test_unfinished_job_is_released_when_the_time_is_up(
+    worker_process, announcement, mode
+):
+    tasks.announce_then_wait.dispatch(announcement.path)
+    for duration in DURATIONS[1:]:
+        process = worker_process(mode, f"--for={duration}s", "--shutdown-timeout=0")
+        assert process.wait() == 0, process.output
+        if not announcement.is_silent():
+            break
+    job = Job.objects.get()
+    assert job.claims and (job.status, job.attempts, job.recoveries) == (
+        "pending",
+        0,
+        0,
+    )
+    assert "has stopped: its time is up" in process.output
+
+
+def test_warns_if_the_time_is_up_before_a_child_is_ready(worker_process):
+    process = worker_process("--for=0.001")
+    assert process.wait() == 0
+    assert "Use a higher value for --for" in process.output
