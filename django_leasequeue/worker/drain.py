@@ -10,7 +10,11 @@ from typing import Any, TextIO
 from django.db.models import Count, Min, Q, QuerySet
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.obstacles import PendingState, get_filter_for_pending_state
+from django_leasequeue.jobs.obstacles import (
+    PendingState,
+    get_filter_for_pending_state,
+    get_not_due_filter,
+)
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.time_formats import format_local_time
@@ -208,9 +212,7 @@ def describe_pending_jobs(options: WorkerOptions) -> str:
     paused = selected & _paused_queues_filter(options)
     active = selected & ~paused
     ready = get_filter_for_pending_state(PendingState.READY)
-    later = get_filter_for_pending_state(
-        PendingState.SCHEDULED
-    ) | get_filter_for_pending_state(PendingState.RETRYING)
+    later = get_not_due_filter()
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     counts = pending.aggregate(
         due=Count("pk", filter=active & ready),
