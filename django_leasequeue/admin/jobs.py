@@ -53,9 +53,9 @@ from django_leasequeue.admin.signal_page import SignalPageAdmin
 from django_leasequeue.admin.stack_page import StackPageAdmin
 from django_leasequeue.admin.task_pages import TaskPagesAdmin
 from django_leasequeue.admin.workflow_page import WorkflowPageAdmin
+from django_leasequeue.jobs.causes import get_diagnostics_annotations
 from django_leasequeue.jobs.step_reports import (
     current_wait_expression,
-    has_open_steps_expression,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
@@ -260,7 +260,7 @@ class JobAdmin(
         return rows.annotate(
             has_dependencies=linked,
             is_in_workflow=is_in_workflow_condition(rows),
-            has_open_steps=has_open_steps_expression(),
+            **get_diagnostics_annotations(rows),
         )
 
     def get_object(

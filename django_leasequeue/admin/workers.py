@@ -19,6 +19,7 @@ from django_leasequeue.admin.base import (
 from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.job_filters import ExactValueFilter
 from django_leasequeue.jobs.queues import worker_serves_queue
+from django_leasequeue.jobs.timed_workers import TimedWorkerStatus, get_timed_workers
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_worker_state
 from django_leasequeue.monitoring import WorkerFigures
@@ -34,7 +35,7 @@ WORKER_STATE_LABELS = {
 }
 
 
-def render_served_queues(worker: Worker | WorkerFigures) -> str:
+def render_served_queues(worker: Worker | WorkerFigures | TimedWorkerStatus) -> str:
     """Render the queues that a worker serves, such as "* except exports"."""
     queues = display.render_name_list(worker.queues)
     if not worker.exclude:
@@ -145,6 +146,19 @@ class WorkerAdmin(ReadOnlyAdmin):
             display.make_field_display(Worker, "versions", display.render_json),
         ),
     )
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Also list the timed workers, which have no row between their starts."""
+
+        # The template calls this, so nothing is read for a request that is refused.
+        def describe_timed_workers() -> list[tuple[str, str]]:
+            workers = get_timed_workers(router.db_for_write(Worker))
+            return [(w.describe(), render_served_queues(w)) for w in workers]
+
+        context = {"timed_workers": describe_timed_workers, **(extra_context or {})}
+        return super().changelist_view(request, context)
 
     def get_fieldsets(self, request: HttpRequest, obj: Worker | None = None) -> Any:
         """Return the fieldsets, without the fields that are empty for this worker."""

@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db.models import QuerySet
+from django.db.models import Exists, QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -27,6 +27,7 @@ from django_leasequeue.jobs.step_reports import (
     has_open_steps_expression,
     load_open_steps,
 )
+from django_leasequeue.jobs.timed_workers import TimedWorkerStatus, get_timed_workers
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import (
@@ -139,7 +140,8 @@ class AvailableWorker(NamedTuple):
 class JobDiagnostics:
     """The data needed to explain a job's state.
 
-    The live workers, the pause of the job's queue and its open steps are loaded on first access.
+    Related rows are loaded on first access, unless get_diagnostics_annotations() has shown
+    that there are none.
     """
 
     job: Job
@@ -173,6 +175,15 @@ class JobDiagnostics:
         ]
 
     @cached_property
+    def timed_worker(self) -> TimedWorkerStatus | None:
+        """The worker that a cron service starts for the job's queue, if any."""
+        may_have_any = getattr(self.job, "has_timed_workers", True)
+        workers = get_timed_workers(self.rows.db) if may_have_any else []
+        return next(
+            (worker for worker in workers if worker.takes(self.job.queue)), None
+        )
+
+    @cached_property
     def queue_pause_info(self) -> dict[str, Any] | None:
         """When, by whom and why the job's queue was paused, or None if it isn't paused."""
         model: type[Queue] = db.get_model_from_same_app(self.rows.model, "Queue")
@@ -187,10 +198,7 @@ class JobDiagnostics:
 
     @cached_property
     def open_steps(self) -> list[StepWithResultPrefix]:
-        """The job's unfinished loops, sleeps and signals.
-
-        No query is made if the job's annotation `has_open_steps` is false.
-        """
+        """The job's unfinished loops, sleeps and signals."""
         may_have_any = getattr(self.job, "has_open_steps", True)
         return load_open_steps(self.job) if may_have_any else []
 
@@ -201,6 +209,15 @@ class JobDiagnostics:
         return get_obstacles(self.job, self.now, paused_queues)
 
 
+def get_diagnostics_annotations(rows: QuerySet[Job]) -> dict[str, Exists]:
+    """Return the annotations that save JobDiagnostics the queries for unused features."""
+    timed_workers = db.get_model_from_same_app(rows.model, "TimedWorker")._base_manager
+    return {
+        "has_open_steps": has_open_steps_expression(),
+        "has_timed_workers": Exists(timed_workers.all()),
+    }
+
+
 def load_job_diagnostics(
     rows: QuerySet[Job], identity: dict[str, Any]
 ) -> JobDiagnostics | None:
@@ -208,7 +225,7 @@ def load_job_diagnostics(
     jobs = (
         rows.filter(**identity)
         .defer(*_LARGE_COLUMNS)
-        .annotate(now=DATABASE_NOW, has_open_steps=has_open_steps_expression())
+        .annotate(now=DATABASE_NOW, **get_diagnostics_annotations(rows))
         .order_by()
     )
     # pyright doesn't know about attributes added by annotate(), such as `now`.
@@ -465,7 +482,16 @@ def explain_missing_worker(diagnostics: JobDiagnostics) -> list[Cause]:
 def _explain_unserved_queue(diagnostics: JobDiagnostics) -> Cause:
     """Return a Cause stating that no worker is alive, or that none serves the job's queue."""
     queue, count = diagnostics.job.queue, len(diagnostics.live_workers)
-    data = {"queue": queue, "workers": count}
+    data: dict[str, Any] = {"queue": queue, "workers": count}
+    if timed := diagnostics.timed_worker:
+        data |= {
+            "last_started_at": timed.last_started_at,
+            "interval": timed.interval,
+            "overdue": timed.is_overdue,
+        }
+        sentence = _("No live worker serves its queue right now.")
+        kind = CauseKind.NO_WORKER_FOR_QUEUE if count else CauseKind.NO_WORKER
+        return Cause(kind, f"{sentence} {timed.describe()}", data)
     if not count:
         sentence = _(
             "No worker is alive: none was seen in the last minute. Start one with manage.py "

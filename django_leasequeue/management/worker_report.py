@@ -3,6 +3,7 @@
 from collections import Counter
 from typing import Any
 
+from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.management.job_selection import (
     CommandContext,
 )
@@ -33,8 +34,20 @@ def list_workers(context: CommandContext) -> str | None:
             ]
         )
         return None
+    timed_workers = get_timed_workers(context.database)
+    for timed in timed_workers:
+        excluded = (
+            f" except {_format_name_list(timed.exclude)}" if timed.exclude else ""
+        )
+        context.stdout.write_text(
+            f"{timed.describe()} Queues: {_format_name_list(timed.queues)}{excluded}"
+        )
     if not all_workers:
-        context.stdout.write_text("There are no workers.")
+        context.stdout.write_text(
+            "No worker is running right now."
+            if timed_workers
+            else "There are no workers."
+        )
         return None
     titles = (
         "worker",
