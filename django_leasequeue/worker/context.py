@@ -165,6 +165,24 @@ class JobContext(DjangoContext):
         return self._job.queue
 
     @property
+    def priority(self) -> int:
+        """The priority of the job, from -100 to 100."""
+        return self._job.priority
+
+    @property
+    def schedule(self) -> str | None:
+        """The name of the schedule that created the job, or None."""
+        return self._job.schedule
+
+    @property
+    def tick(self) -> datetime | None:
+        """The scheduled time that the job was created for, in UTC, or None.
+
+        It stays the same however late the job runs, so use it to choose a report's period.
+        """
+        return self._job.tick
+
+    @property
     def attempt(self) -> int:
         """The attempt number, starting at 1. Recovery from a lost worker does not increase it."""
         return self._job.attempts + 1
