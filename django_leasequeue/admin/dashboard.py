@@ -32,7 +32,7 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.charts import ChartSpec, build_chart_context
 from django_leasequeue.admin.queue_rows import build_queue_row
-from django_leasequeue.admin.queues import render_pause_reason_page
+from django_leasequeue.admin.queues import get_posted_duration, render_pause_reason_page
 from django_leasequeue.admin.workers import WORKER_STATE_LABELS, render_served_queues
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
@@ -135,7 +135,11 @@ class DashboardAdmin(ReadOnlyAdmin):
     def _pause_or_resume_queue(self, request: HttpRequest) -> None:
         if not user_has_perm(request, "leasequeue.pause_queue"):
             raise PermissionDenied
-        pause = partial(Queue.objects.pause, reason=request.POST.get("reason", ""))
+        pause = partial(
+            Queue.objects.pause,
+            until=get_posted_duration(request),
+            reason=request.POST.get("reason", ""),
+        )
         verbs: dict[str, tuple[Callable[..., bool], str, str]] = {
             "pause": (pause, "Paused.", _("“%(name)s” was paused.")),
             "resume": (Queue.objects.resume, "Resumed.", _("“%(name)s” was resumed.")),

@@ -26,7 +26,8 @@ def read_queue_figures(
 ) -> list[QueueFigures]:
     """Return the figures of each queue, with a number of queries that doesn't grow with them.
 
-    Unless `count_jobs` is true, no jobs are read and their counts are 0.
+    Saved `queues` must come from read_queue_rows(). Unless `count_jobs` is true, no jobs
+    are read and their counts are 0.
     """
     live = [worker for worker in read_workers(using, MAX_WORKERS)[0] if worker.is_live]
     names = [queue.name for queue in queues]
@@ -36,7 +37,7 @@ def read_queue_figures(
         figures_by_name.get(queue.name)
         or QueueFigures(
             name=queue.name,
-            paused=queue.is_paused,
+            paused=queue.paused_at is not None,
             ready=0,
             waiting=0,
             blocked=0,
@@ -96,7 +97,7 @@ def _render_state(queue: QueueFigures) -> str:
 
 
 def describe_pause(queue: Queue | QueueFigures) -> str:
-    """Describe who paused a queue, when and why. Return "" if it is not paused."""
+    """Describe who paused a queue, when, until when and why. Return "" if it is not paused."""
     if queue.paused_at is None:
         return ""
     params = {
@@ -105,6 +106,9 @@ def describe_pause(queue: Queue | QueueFigures) -> str:
     }
     text = _("by %(by)s, %(at)s") if queue.paused_by else _("since %(at)s")
     html = mark_safe(escape(text) % params)
+    if end := queue.paused_until:
+        until = _("until %(at)s") % {"at": format_local_time(end)}
+        html = format_html("{}, {}", html, until)
     return (
         format_html("{}: {}", html, display.isolate(queue.reason))
         if queue.reason

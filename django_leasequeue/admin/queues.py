@@ -8,7 +8,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.views.main import SEARCH_VAR
-from django.core.exceptions import ValidationError
+from django.core.exceptions import BadRequest, ValidationError
 from django.core.paginator import Paginator
 from django.db import router
 from django.db.models import QuerySet
@@ -30,8 +30,10 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.display import fieldset
 from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.jobs.queue_pauses import IS_PAUSED
 from django_leasequeue.jobs.queues import find_unknown_queues, get_declared_queues
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.models.queue import read_queue_rows
 from django_leasequeue.tasks import registry
 from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 
@@ -61,11 +63,51 @@ JOB_COUNT_FIELDS = (
     _make_count_display("running", _("Running")),
 )
 WORKER_COUNT_FIELD = _make_count_display("workers", _("Workers"))
-_PAUSE_COLUMNS = ("paused_at", "paused_by", "reason", "resumed_at", "resumed_by")
+_PAUSE_COLUMNS = (
+    "paused_at",
+    "paused_until",
+    "paused_by",
+    "reason",
+    "resumed_at",
+    "resumed_by",
+)
 
 
-class PauseQueueForm(forms.ModelForm):  # type: ignore[type-arg]
-    """A form for the name of a queue to pause, and the reason."""
+class PauseDetailsForm(forms.ModelForm):  # type: ignore[type-arg]
+    """A form for the reason and the duration of a pause."""
+
+    duration = forms.TypedChoiceField(
+        label=_("Duration"),
+        choices=[
+            ("", _("Until it is resumed")),
+            (5 * 60, _("5 minutes")),
+            (15 * 60, _("15 minutes")),
+            (3600, _("1 hour")),
+            (4 * 3600, _("4 hours")),
+            (24 * 3600, _("24 hours")),
+        ],
+        coerce=int,
+        empty_value=None,
+        required=False,
+    )
+
+    class Meta:
+        model = Queue
+        fields = ("reason",)
+
+
+def get_posted_duration(request: HttpRequest) -> int | None:
+    """Return the seconds chosen in a PauseDetailsForm, or None for a pause without an end."""
+    field = PauseDetailsForm.base_fields["duration"]
+    try:
+        seconds: int | None = field.clean(request.POST.get("duration"))
+    except ValidationError as error:
+        raise BadRequest("Invalid duration.") from error
+    return seconds
+
+
+class PauseQueueForm(PauseDetailsForm):
+    """A form that also asks for the name of the queue to pause."""
 
     # Don't strip whitespace, since queue names are compared exactly.
     name = forms.CharField(
@@ -102,9 +144,9 @@ def render_pause_reason_page(
     names: list[str],
     fields: list[tuple[str, str]],
 ) -> HttpResponse:
-    """Render a page that asks why the queues are being paused.
+    """Render a page that asks why and for how long the queues are being paused.
 
-    The page posts `reason` back to the same URL, with `fields` as hidden inputs.
+    The page posts a PauseDetailsForm to the same URL, with `fields` as hidden inputs.
     """
     request.current_app = model_admin.admin_site.name
     context = {
@@ -116,7 +158,7 @@ def render_pause_reason_page(
         "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
         "names": names,
         "hidden_fields": fields,
-        "form": forms.modelform_factory(Queue, fields=["reason"])(),
+        "form": PauseDetailsForm(),
     }
     return TemplateResponse(request, "admin/leasequeue/queue/pause.html", context)
 
@@ -136,12 +178,12 @@ def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
     queues_by_name = {
         name: Queue(name=name) for name in get_declared_queues().union(names_from_jobs)
     }
-    queues_by_name.update((row.name, row) for row in rows)
+    queues_by_name.update((row.name, row) for row in read_queue_rows(rows))
     term = search.strip().casefold()
     matches = [
         queue for name, queue in queues_by_name.items() if term in name.casefold()
     ]
-    return sorted(matches, key=lambda queue: (not queue.is_paused, queue.name))
+    return sorted(matches, key=lambda queue: (not queue.paused_at, queue.name))
 
 
 class QueueChangeList(OnlyListedFieldsChangeList):
@@ -182,7 +224,9 @@ class QueueAdmin(ReadOnlyAdmin):
     fieldsets = (
         fieldset(None, ("name", "state", WORKER_COUNT_FIELD), JOB_COUNT_FIELDS),
         fieldset(
-            _("Paused"), (*_make_datetime_displays("paused_at"), "paused_by"), "reason"
+            _("Paused"),
+            (*_make_datetime_displays("paused_at", "paused_until"), "paused_by"),
+            "reason",
         ),
         fieldset(_("Resumed"), (*_make_datetime_displays("resumed_at"), "resumed_by")),
     )
@@ -212,14 +256,14 @@ class QueueAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, obj: Queue | None = None
     ) -> bool:
         """Forbid deleting a paused queue, since removing its row would silently resume it."""
-        if obj is None or obj.is_paused or obj._state.adding:
+        if obj is None or obj.paused_at or obj._state.adding:
             return False
         return admin.ModelAdmin.has_delete_permission(self, request, obj)
 
     def delete_model(self, request: HttpRequest, obj: Queue) -> None:
         """Delete the row, unless the queue has been paused in the meantime."""
         rows = Queue.objects.using(obj._state.db)
-        rows.filter(pk=obj.pk, paused_at__isnull=True).delete()
+        rows.filter(~IS_PAUSED, pk=obj.pk).delete()
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
         """Hide the "Add" link in the admin index and sidebar.
@@ -277,7 +321,7 @@ class QueueAdmin(ReadOnlyAdmin):
     @admin.display(description=_("details"), empty_value="")
     def last_change(self, queue: Any) -> Any:
         """Show who paused the queue, when and why, or who resumed it."""
-        if queue.is_paused:
+        if queue.paused_at:
             return queue_rows.describe_pause(queue)
         if not queue.resumed_by:
             return None
@@ -304,7 +348,7 @@ class QueueAdmin(ReadOnlyAdmin):
     def pause(
         self, request: HttpRequest, queryset: QuerySet[Queue]
     ) -> HttpResponse | None:
-        """Ask for a reason, then pause the selected queues."""
+        """Ask for a reason and a duration, then pause the selected queues."""
         queues = self._get_selected_queues(request)
         if "reason" not in request.POST:
             names = [queue.name for queue in queues]
@@ -314,10 +358,13 @@ class QueueAdmin(ReadOnlyAdmin):
             fields = [("action", "pause"), (ACTION_CHECKBOX_NAME, ",".join(names))]
             return render_pause_reason_page(self, request, names, fields)
         by, reason = request.user.get_username(), request.POST["reason"]
+        until = get_posted_duration(request)
         self.change_each(
             request,
             queues,
-            lambda queue: Queue.objects.pause(queue.name, by=by, reason=reason),
+            lambda queue: Queue.objects.pause(
+                queue.name, until=until, by=by, reason=reason
+            ),
             "Paused.",
             ngettext_lazy(
                 "%(count)d queue paused.", "%(count)d queues paused.", "count"
@@ -364,13 +411,17 @@ class QueueAdmin(ReadOnlyAdmin):
                 "title": _("Pause a queue"),
                 "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
                 "form": context["adminform"].form,
-                "suggested": [queue.name for queue in queues if not queue.is_paused],
+                "suggested": [
+                    queue.name
+                    for queue in queues
+                    if not queue.paused_at or queue.paused_until
+                ],
             }
         return super().render_change_form(request, context, *args, **kwargs)
 
     def get_fieldsets(self, request: HttpRequest, obj: Queue | None = None) -> Any:
         if obj is None:
-            return (fieldset(None, "name", "reason"),)
+            return (fieldset(None, "name", "reason", "duration"),)
         optional: dict[str, tuple[str, ...]] = {
             name: (name,) for name in _PAUSE_COLUMNS
         }
@@ -392,7 +443,8 @@ class QueueAdmin(ReadOnlyAdmin):
         Warn the user if the name may be misspelt.
         """
         by = request.user.get_username()
-        if Queue.objects.pause(obj.name, by=by, reason=obj.reason):
+        until = form.cleaned_data["duration"]
+        if Queue.objects.pause(obj.name, until=until, by=by, reason=obj.reason):
             self.log_change(request, obj, "Paused.")
             text = _("The queue “%(name)s” was paused.")
             self.message_user(request, text % {"name": obj.name}, messages.SUCCESS)

@@ -30,8 +30,9 @@ MAX_EVENTS_LENGTH = 4000
 # Maximum number of jobs that a poll reads to rule out due jobs with a concurrency key.
 KEYED_JOB_SAMPLE_SIZE = 20
 
-QUEUE_NOT_PAUSED_SQL = (
-    f"queue NOT IN (SELECT name FROM {QUEUE_TABLE} WHERE paused_at IS NOT NULL)"
+# SQL condition for a queue whose pause ends by itself. See jobs/queue_pauses.py.
+_IS_TIMED_PAUSE_SQL = (
+    "paused_at IS NOT NULL AND paused_until IS NOT NULL AND resumed_at IS NULL"
 )
 # SQL condition that is true if the job has never started, or is running for the first time.
 IS_FIRST_START_SQL = (
@@ -133,6 +134,25 @@ class BaseJobStatements(ABC):
         """Convert a list of strings to a single query parameter."""
 
     # --- SQL fragments
+
+    @abstractmethod
+    def seconds_until_sql(self, time_sql: str) -> str:
+        """Return SQL for the seconds from now until a time, negative if it has passed."""
+
+    @property
+    def queue_not_paused_condition(self) -> str:
+        """The SQL condition that `queue` isn't paused, or that its pause has ended."""
+        remaining = self.seconds_until_sql("paused_until")
+        return f"""queue NOT IN (
+            SELECT name FROM {QUEUE_TABLE} WHERE paused_at IS NOT NULL
+                AND NOT ({_IS_TIMED_PAUSE_SQL} AND {remaining} <= 0))"""
+
+    @property
+    def next_resume_sql(self) -> str:
+        """The SQL for the seconds until the first timed pause ends, or NULL without one."""
+        return self.seconds_until_sql(
+            f"(SELECT MIN(paused_until) FROM {QUEUE_TABLE} WHERE {_IS_TIMED_PAUSE_SQL})"
+        )
 
     @property
     def for_update_clause(self) -> str:
@@ -240,9 +260,9 @@ class BaseJobStatements(ABC):
         """Return SQL that summarizes the jobs with a rate limit or several concurrency keys.
 
         The result is a single row. It tells a polling worker whether any such job is
-        unblocked, and when the blocked ones should next be checked. Its `queue` column
-        is NULL, so that it can be told apart from the per-queue rows that are fetched
-        with it.
+        unblocked, and when the blocked ones should next be checked. It also has the end
+        of the first timed pause. Its `queue` column is NULL, so that it can be told apart
+        from the per-queue rows that are fetched with it.
         """
 
     def lanes_and_summary_sql(self, named_queues: bool) -> str:

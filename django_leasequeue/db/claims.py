@@ -77,13 +77,26 @@ class LaneRow(NamedTuple):
     suspect: int
     may_have_concurrency_keys: int
     limited: int
-    # The last two columns are only set in the row that summarizes the pending jobs with
+    # The other columns are only set in the row that summarizes the pending jobs with
     # a rate limit or several concurrency keys. `min_blocked_value` is their lowest
     # `blocked` value, which shows whether any is unblocked. (MySQL and MariaDB only
     # search for Blocked.NOT_BLOCKED_WITH_LIMITS.) `next_wake_in_seconds` is the time
     # until the blocked ones should next be checked.
     min_blocked_value: int | None
     next_wake_in_seconds: float | None
+    next_resume_in_seconds: float | None
+
+
+class LanePoll(NamedTuple):
+    """The lanes that have jobs, and when more jobs may become ready without a write."""
+
+    # A Lane for each priority of each unpaused queue that has unblocked pending jobs.
+    lanes: list[Lane]
+    # Seconds until a worker should try to unblock jobs that wait for a rate limit or for
+    # one of several concurrency keys. None if no such job is waiting.
+    next_wake_in_seconds: float | None
+    # Seconds until the first timed pause of any queue ends. None if there is none.
+    next_resume_in_seconds: float | None
 
 
 @dataclass(slots=True)
@@ -186,20 +199,15 @@ def get_pending_lanes(
 
     Paused queues are excluded. If `queues` is given, only these queues are read.
     """
-    return get_lanes_and_wake_delay(rows, queues)[0]
+    return get_lanes_and_wake_delay(rows, queues).lanes
 
 
 def get_lanes_and_wake_delay(
     rows: QuerySet[Job],
     queues: Sequence[str] | None,
     memory: ClaimMemory | None = None,
-) -> tuple[list[Lane], float | None]:
+) -> LanePoll:
     """Return the queues and priorities that have jobs, and when to check blocked jobs.
-
-    The first result has a Lane for each queue and priority with unblocked pending jobs.
-    The second is the number of seconds until a worker should try to unblock jobs that
-    wait for a rate limit or for one of several concurrency keys. It is None if no such
-    job is waiting.
 
     A caller that polls repeatedly passes its `memory`.
     """
@@ -208,10 +216,10 @@ def get_lanes_and_wake_delay(
         memory.lanes if memory and can_track_changes(statements.connection) else None
     )
     if tracker and tracker.is_active:
-        tracked, wake_delay = tracker.poll(
+        tracked, wake_delay, resume_delay = tracker.poll(
             cast(PostgreSQLStatements, statements), queues
         )
-        return [_as_lane(lane) for lane in tracked], wake_delay
+        return LanePoll([_as_lane(lane) for lane in tracked], wake_delay, resume_delay)
     values = {"queues": statements.strings_as_parameter(queues)} if queues else {}
 
     def fetch(with_limited: bool) -> tuple[list[LaneRow], LaneRow]:
@@ -259,9 +267,11 @@ def get_lanes_and_wake_delay(
         for row in lane_rows
         if row.queue is not None
     ]
-    return result, None if summary.next_wake_in_seconds is None else float(
-        summary.next_wake_in_seconds
+    wake_delay, resume_delay = (
+        None if seconds is None else float(seconds)
+        for seconds in (summary.next_wake_in_seconds, summary.next_resume_in_seconds)
     )
+    return LanePoll(result, wake_delay, resume_delay)
 
 
 def _as_lane(tracked: TrackedLane) -> Lane:

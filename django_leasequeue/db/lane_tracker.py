@@ -20,11 +20,7 @@ from typing import Any, NamedTuple
 
 from django_leasequeue import clock
 from django_leasequeue.claim_order import LANE_ORDER_SQL
-from django_leasequeue.db.base import (
-    QUEUE_NOT_PAUSED_SQL,
-    BaseJobStatements,
-    LaneBounds,
-)
+from django_leasequeue.db.base import BaseJobStatements, LaneBounds
 from django_leasequeue.db.postgresql import NEXT_WAKE_SQL, PostgreSQLStatements
 from django_leasequeue.db.stamps import (
     FULL_SCAN_INTERVAL_SECONDS,
@@ -72,6 +68,7 @@ class _Row(NamedTuple):
     now_text: str
     now: float
     next_wake_in_seconds: float | None
+    next_resume_in_seconds: float | None
     has_unread_changes: bool
     # The rest is NULL in the only row of a poll that finds no job.
     limited: bool
@@ -153,8 +150,8 @@ class LaneTracker:
 
     def poll(
         self, statements: PostgreSQLStatements, queues: Sequence[str] | None
-    ) -> tuple[list[TrackedLane], float | None]:
-        """Return the lanes of unpaused queues, and the seconds until a waiting line is due."""
+    ) -> tuple[list[TrackedLane], float | None, float | None]:
+        """Return the lanes of unpaused queues, and the two delays of claims.LanePoll."""
         values = {"queues": statements.strings_as_parameter(queues or ())}
         self._changes_sql = self._changes_sql or _changes_sql(statements, bool(queues))
         fetched = self._changes.fetch_changes(
@@ -175,7 +172,7 @@ class LaneTracker:
             if key[0] is not None
         }
         lanes = [lane for lane in self._lanes.values() if not lane.first_job.is_paused]
-        return lanes, rows[0].next_wake_in_seconds
+        return lanes, rows[0].next_wake_in_seconds, rows[0].next_resume_in_seconds
 
     def _get_parameters(self, statements: PostgreSQLStatements) -> dict[str, Any]:
         starts = [
@@ -233,11 +230,13 @@ def _poll_sql(
     now = statements.now_sql
     return f"""
         SELECT poll.*, limited, suspect::int4, queue::text, priority::int4,
-            NOT {QUEUE_NOT_PAUSED_SQL}, run_at::text, DATE_PART('epoch', run_at), id::int8,
+            NOT {statements.queue_not_paused_condition},
+            run_at::text, DATE_PART('epoch', run_at), id::int8,
             is_early, DATE_PART('epoch', first_keyed_at), DATE_PART('epoch', last_keyed_at)
         FROM (
             SELECT {ChangeTracker.checkpoint_sql(statements, statements.table)},
-                {now}::text, DATE_PART('epoch', {now}), {NEXT_WAKE_SQL}, {has_unread_changes}
+                {now}::text, DATE_PART('epoch', {now}), {NEXT_WAKE_SQL},
+                {statements.next_resume_sql}, {has_unread_changes}
         ) poll
         LEFT JOIN ({jobs}) jobs ON TRUE
         ORDER BY {_LANE_SQL}, jobs.run_at, jobs.id, is_early

@@ -19,7 +19,6 @@ from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
     IS_FIRST_START_SQL,
     MAX_WORKER_IDS_LENGTH,
-    QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
     LaneBounds,
@@ -59,6 +58,9 @@ class MySQLStatements(BaseJobStatements):
         # is compared.
         return f"blocked = {Blocked.NOT_BLOCKED_WITH_LIMITS if limited else Blocked.NO}"
 
+    def seconds_until_sql(self, time_sql: str) -> str:
+        return _seconds_until_sql(time_sql)
+
     def record_skipped_duplicate_sql(self) -> str:
         # Lock the row in a joined derived table, so that a row that is already locked
         # is skipped. With a plain subquery, MySQL would wait for the lock anyway, and
@@ -83,7 +85,8 @@ class MySQLStatements(BaseJobStatements):
         return f"""
             SELECT queue, priority, {_seconds_until_sql("run_at")} AS due_in_seconds, suspect,
                 TRUE AS may_have_concurrency_keys, {limited} AS limited,
-                NULL AS min_blocked_value, NULL AS next_wake_in_seconds
+                NULL AS min_blocked_value, NULL AS next_wake_in_seconds,
+                NULL AS next_resume_in_seconds
             FROM (
                 SELECT suspect, queue, priority, MIN(run_at) AS run_at
                 FROM {self.table} FORCE INDEX (leasequeue_claim)
@@ -92,7 +95,7 @@ class MySQLStatements(BaseJobStatements):
                     {queues}
                 GROUP BY blocked, status, suspect, queue, priority
             ) heads
-            WHERE {QUEUE_NOT_PAUSED_SQL}
+            WHERE {self.queue_not_paused_condition}
         """
 
     def limited_jobs_summary_sql(self) -> str:
@@ -102,7 +105,8 @@ class MySQLStatements(BaseJobStatements):
                 (SELECT blocked FROM {self.table} FORCE INDEX (leasequeue_claim)
                  WHERE {self.not_blocked_condition(limited=True)} AND status = 'pending' LIMIT 1)
                     AS min_blocked_value,
-                {_seconds_until_sql(first_wake)} AS next_wake_in_seconds
+                {_seconds_until_sql(first_wake)} AS next_wake_in_seconds,
+                {self.next_resume_sql} AS next_resume_in_seconds
         """
 
     def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:

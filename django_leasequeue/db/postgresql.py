@@ -14,7 +14,6 @@ from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
     IS_FIRST_START_SQL,
     MAX_WORKER_IDS_LENGTH,
-    QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
     LaneBounds,
@@ -74,6 +73,9 @@ class PostgreSQLStatements(BaseJobStatements):
     def strings_as_parameter(self, values: Sequence[str]) -> list[str]:
         return list(values)
 
+    def seconds_until_sql(self, time_sql: str) -> str:
+        return f"DATE_PART('epoch', {time_sql} - {_NOW_SQL})"
+
     def record_skipped_duplicate_sql(self) -> str:
         return f"""
             UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW_SQL}
@@ -90,8 +92,9 @@ class PostgreSQLStatements(BaseJobStatements):
                 {self._may_have_keyed_jobs_condition(self.table, self.table, soon)}
                     AS may_have_concurrency_keys,
                 {limited} AS limited, NULL::int4 AS min_blocked_value,
-                NULL::float8 AS next_wake_in_seconds
-            FROM lanes WHERE {QUEUE_NOT_PAUSED_SQL}
+                NULL::float8 AS next_wake_in_seconds,
+                NULL::float8 AS next_resume_in_seconds
+            FROM lanes WHERE {self.queue_not_paused_condition}
         """
 
     def lane_heads_sql(self, limited: bool, named_queues: bool) -> str:
@@ -152,7 +155,8 @@ class PostgreSQLStatements(BaseJobStatements):
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
                 (SELECT blocked FROM {self.table} WHERE status = 'pending' AND limits IS NOT NULL
                  ORDER BY blocked, {_CLAIM_INDEX_ORDER_SQL} LIMIT 1)::int4 AS min_blocked_value,
-                {NEXT_WAKE_SQL} AS next_wake_in_seconds
+                {NEXT_WAKE_SQL} AS next_wake_in_seconds,
+                {self.next_resume_sql} AS next_resume_in_seconds
         """
 
     def _mark_running_assignments(self, started_at: str) -> str:

@@ -13,7 +13,6 @@ from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
     IS_FIRST_START_SQL,
     MAX_WORKER_IDS_LENGTH,
-    QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
     LaneBounds,
@@ -52,6 +51,9 @@ class SQLiteStatements(BaseJobStatements):
         """Return the table name with an INDEXED BY clause for the index that a claim reads."""
         index = "leasequeue_limited" if limited else "leasequeue_claim"
         return f"{self.table} INDEXED BY {index}"
+
+    def seconds_until_sql(self, time_sql: str) -> str:
+        return _seconds_until_sql(f"JULIANDAY({time_sql})")
 
     def record_skipped_duplicate_sql(self) -> str:
         return f"""
@@ -108,8 +110,9 @@ class SQLiteStatements(BaseJobStatements):
             )
             SELECT queue, priority, {due_in} AS due_in_seconds, suspect,
                 {may_have_keys} AS may_have_concurrency_keys,
-                {limited} AS limited, NULL AS min_blocked_value, NULL AS next_wake_in_seconds
-            FROM heads lanes WHERE run_at IS NOT NULL AND {QUEUE_NOT_PAUSED_SQL}
+                {limited} AS limited, NULL AS min_blocked_value, NULL AS next_wake_in_seconds,
+                NULL AS next_resume_in_seconds
+            FROM heads lanes WHERE run_at IS NOT NULL AND {self.queue_not_paused_condition}
         """
 
     def limited_jobs_summary_sql(self) -> str:
@@ -118,7 +121,8 @@ class SQLiteStatements(BaseJobStatements):
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
                 (SELECT MIN(blocked) FROM {self._table_with_index_hint(limited=True)}
                  WHERE status = 'pending' AND limits IS NOT NULL) AS min_blocked_value,
-                {_seconds_until_sql(first_wake)} AS next_wake_in_seconds
+                {_seconds_until_sql(first_wake)} AS next_wake_in_seconds,
+                {self.next_resume_sql} AS next_resume_in_seconds
         """
 
     def all_lanes_sql(self, named_queues: bool) -> str:

@@ -19,7 +19,7 @@ process of its own: see docs/workers.md.
 
 A due job is skipped if:
 
-- Its queue is paused (QUEUE_NOT_PAUSED_SQL in db/base.py).
+- Its queue is paused (queue_not_paused_condition in db/base.py).
 - The worker doesn't serve its queue (_poll_for_due_jobs).
 - It waits for a group, for other jobs, or for a concurrency or rate limit (Blocked in
   states.py).
@@ -68,7 +68,7 @@ from django_leasequeue.claim_order import LANE_ORDER, claim_sort_key
 from django_leasequeue.concurrency import get_waiting_line_id, slots, waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer, MissingSlotRowsError
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs import expiry, queue_pauses
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.recovery import process_overdue_jobs
@@ -87,6 +87,9 @@ _MAX_UNWRITABLE_ROWS = 100
 # and size of those batches.
 _MAX_READS_PER_LANE = 5
 _MIN_REREAD_ROWS, _MAX_REREAD_ROWS = 50, 500
+# Seconds until the next poll if a pause has ended but its row is locked. Until that row
+# is cleared, a poll can't see when the other pauses end.
+_LOCKED_PAUSE_POLL_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,7 +140,8 @@ class ClaimResult(NamedTuple):
     # The claimed jobs, in the order in which they should run.
     jobs: list[ClaimedJob]
     # Seconds until this worker will next have a due job to claim. It is 0 or less if
-    # more jobs may be due now, and None if no job is waiting.
+    # more jobs may be due now, and None if no job is waiting. The end of a timed pause
+    # counts as a due time.
     seconds_until_due: float | None
     # Whether any due job must run in a process of its own.
     has_due_isolated_jobs: bool = False
@@ -164,7 +168,7 @@ class _PollResult(NamedTuple):
     due_lanes: list[db.Lane]
     # For each queue and priority, the seconds until its next job is due. If jobs are
     # waiting for a rate or concurrency limit, the list also has the seconds until they
-    # must be checked again.
+    # must be checked again, and likewise for the end of a timed pause.
     seconds_until_due: list[float]
     has_due_isolated_jobs: bool
     processed_jobs_waiting_for_limits: bool
@@ -232,18 +236,23 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
 def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResult:
     """Find the lanes (queue and priority) with due jobs in the worker's queues, without locking.
 
-    First, unblock the jobs whose wait for a rate or concurrency limit is over.
+    First, unblock the jobs whose wait for a rate or concurrency limit is over, and clear
+    the pauses that have ended.
     """
     selection = request.selection
     queues = None if selection.has_wildcard else selection.named_queues
-    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues, request.memory)
+    poll = partial(db.get_lanes_and_wake_delay, rows, queues, request.memory)
+    lanes, line_due_in, resume_in = poll()
+    if resume_in is not None and resume_in <= 0:
+        queue_pauses.clear_ended_pauses(rows)
+        lanes, line_due_in, resume_in = poll()
     moved = (
         line_due_in is not None
         and line_due_in <= 0
         and waiting_lines.wake_jobs_in_waiting_lines(rows)
     )
     if moved:
-        lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues, request.memory)
+        lanes, line_due_in, resume_in = poll()
     ranked = sorted(
         (rank, claim_sort_key(lane.priority, lane.due_in_seconds), lane)
         for lane in lanes
@@ -254,6 +263,8 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     waits = [lane.due_in_seconds for lane in requested]
     if line_due_in is not None and not request.solo:
         waits.append(line_due_in)
+    if resume_in is not None:
+        waits.append(resume_in if resume_in > 0 else _LOCKED_PAUSE_POLL_SECONDS)
     return _PollResult(
         due_lanes=[lane for lane in requested if lane.due_in_seconds <= 0],
         seconds_until_due=waits,

@@ -1,10 +1,9 @@
-"""Select a worker's queues, pause and resume queues, and detect unknown queue names."""
+"""Select a worker's queues, and detect unknown queue names."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import Model, QuerySet
@@ -13,14 +12,11 @@ from django_leasequeue import db
 from django_leasequeue.conf import conf, get_raw_queue_settings
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.validation import check_queue_name
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job, Queue
+    from django_leasequeue.models import Job
 
 ALL_QUEUES = "*"
-# Seconds to retry a pause or resume after transient database errors.
-RETRY_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,60 +95,6 @@ def shortest_lease(selection: QueueSelection) -> float:
 
 def _split_names(text: str) -> tuple[str, ...]:
     return tuple(name for name in (part.strip() for part in text.split(",")) if name)
-
-
-def pause(rows: QuerySet[Queue], name: str, by: str, reason: str) -> bool:
-    """Pause the queue, so that workers claim none of its jobs. Return False if already paused.
-
-    Of two concurrent calls, exactly one returns True. Raise ValueError for an invalid
-    name.
-    """
-    name = check_queue_name(name)
-    paused = {
-        "paused_at": db.DatabaseNow(),
-        "paused_by": truncate_for_column(rows, "paused_by", _require_str("by", by)),
-        "reason": truncate_for_column(rows, "reason", _require_str("reason", reason)),
-    }
-    running = rows.filter(name=name, paused_at__isnull=True)
-    if _update_queue_row(running, paused):
-        return True
-    # The queue is either paused already or has no row yet. Another process may create
-    # the row concurrently, so ignore conflicts and let the second UPDATE decide.
-    create_row = partial(
-        rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True
-    )
-    db.retry_transient(rows.db, RETRY_SECONDS, create_row)
-    return _update_queue_row(running, paused)
-
-
-def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
-    """Resume the queue and wake the workers. Return False if it wasn't paused.
-
-    `jobs_table` is the name of the job table, for the notification.
-    """
-    name = check_queue_name(name)
-    resumed = {
-        "paused_at": None,
-        "resumed_at": db.DatabaseNow(),
-        "resumed_by": truncate_for_column(rows, "resumed_by", _require_str("by", by)),
-    }
-    changed = _update_queue_row(
-        rows.filter(name=name, paused_at__isnull=False), resumed
-    )
-    if changed:
-        db.notify_workers(rows.db, jobs_table)
-    return changed
-
-
-def _update_queue_row(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
-    return db.retry_transient(rows.db, RETRY_SECONDS, rows.update, **values) == 1
-
-
-def _require_str(argument: str, text: object) -> str:
-    if isinstance(text, str):
-        return text
-    hint = ", such as user.get_username()" if argument == "by" else ""
-    raise TypeError(f"{argument} must be a str{hint}, not {type(text).__name__}.")
 
 
 def truncate_for_column(rows: QuerySet[Model], column: str, text: str) -> str:

@@ -1,14 +1,18 @@
 """The Queue model. Only queues that have been paused at least once have a row."""
 
-from typing import TYPE_CHECKING, ClassVar, Self
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from django.db import models
+from asgiref.sync import sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import models, router
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.bidi import escape_bidi_controls
-from django_leasequeue.fields import ExactCharField, UTCDateTimeField
-from django_leasequeue.jobs import queues
+from django_leasequeue.clock import Duration
+from django_leasequeue.fields import DATABASE_NOW, ExactCharField, UTCDateTimeField
+from django_leasequeue.jobs import queue_pauses
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.models.job import Job
 from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
@@ -19,23 +23,46 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
 
     def paused(self) -> Self:
         """Return the queues that are currently paused."""
-        return self.filter(paused_at__isnull=False)
+        return self.filter(queue_pauses.IS_PAUSED)
 
     @alters_data
-    def pause(self, name: str, *, by: str = "", reason: str = "") -> bool:
+    def pause(
+        self,
+        name: str,
+        *,
+        until: datetime | Duration | None = None,
+        by: str = "",
+        reason: str = "",
+    ) -> bool:
         """Stop workers from starting jobs in this queue. Running jobs continue.
 
         The pause takes effect at each worker's next claim. New jobs can still be
         dispatched, and wait. `by` (who paused the queue) and `reason` are stored for
         display. The queue doesn't need to have any jobs.
 
-        Returns False and changes nothing if the queue was already paused. Raises
-        ValueError for an invalid queue name, and TypeError for a value that is not a
-        str.
+        With `until`, the queue resumes by itself. Pass an aware datetime, or seconds or a
+        timedelta from now, by the database's clock. A call can extend an existing pause,
+        but never shortens one.
+
+        Returns False and changes nothing if the queue was already paused for at least as
+        long, or if `until` has passed. Raises ValueError for an invalid queue name or
+        `until`, and TypeError for a value of the wrong type.
         """
         rows = self._get_queryset_for_queues([check_queue_name(name)])
         with db.add_migration_hint(rows):
-            return queues.pause(rows, name, by, reason)
+            return queue_pauses.pause(rows, name, until, by, reason)
+
+    @alters_data
+    async def apause(
+        self,
+        name: str,
+        *,
+        until: datetime | Duration | None = None,
+        by: str = "",
+        reason: str = "",
+    ) -> bool:
+        """See pause()."""
+        return await sync_to_async(self.pause)(name, until=until, by=by, reason=reason)
 
     @alters_data
     def resume(self, name: str, *, by: str = "") -> bool:
@@ -46,7 +73,12 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
         """
         rows = self._get_queryset_for_queues([check_queue_name(name)])
         with db.add_migration_hint(rows):
-            return queues.resume(rows, name, by, Job._meta.db_table)
+            return queue_pauses.resume(rows, name, by, Job._meta.db_table)
+
+    @alters_data
+    async def aresume(self, name: str, *, by: str = "") -> bool:
+        """See resume()."""
+        return await sync_to_async(self.resume)(name, by=by)
 
 
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
@@ -61,20 +93,22 @@ else:
 class Queue(models.Model):
     """The pause state of a queue that has been paused at least once.
 
-    The row is created by the first `Queue.objects.pause()`, and only pause() and
-    resume() change it.
+    The row is created by the first `Queue.objects.pause()`. Only pause(), resume() and
+    the end of a timed pause change it.
     """
 
     name = ExactCharField(_("name"), max_length=MAX_QUEUE_NAME_LENGTH, primary_key=True)
-    # When the queue was paused, by the database's clock. NULL if it isn't paused.
+    # When the queue was paused, by the database's clock. NULL once it is resumed, or a
+    # worker has noticed that its timed pause has ended.
     paused_at = UTCDateTimeField(_("paused at"), null=True)
-    # When the pause ends by itself. NULL if it lasts until resume() is called.
+    # The end of a timed pause. Read `resumes_at`, which ignores an outdated value.
     paused_until = UTCDateTimeField(_("paused until"), null=True)
     # Who last paused the queue, and why. Both are kept after a resume. ExactCharField
     # can store any character, regardless of the database's default charset.
     paused_by = ExactCharField(_("paused by"), max_length=255, blank=True, default="")
     reason = ExactCharField(_("reason"), max_length=500, blank=True, default="")
-    # When and by whom the queue was last resumed. NULL and "" before the first resume.
+    # When and by whom the queue was last resumed. NULL and "" before the first resume,
+    # and during a timed pause (see jobs/queue_pauses.py).
     resumed_at = UTCDateTimeField(_("resumed at"), null=True)
     resumed_by = ExactCharField(_("resumed by"), max_length=255, blank=True, default="")
 
@@ -94,5 +128,35 @@ class Queue(models.Model):
 
     @property
     def is_paused(self) -> bool:
-        """Whether the queue is paused, so that none of its jobs start."""
-        return self.paused_at is not None
+        """Whether the queue is paused, so that none of its jobs start.
+
+        For a timed pause this queries the database's clock. Async code can't, and uses
+        the local clock.
+        """
+        if self.resumes_at is None:
+            return self.paused_at is not None
+        try:
+            now = db.database_now(self._state.db or router.db_for_write(Queue))
+        except SynchronousOnlyOperation:
+            now = datetime.now(UTC)
+        return now < self.resumes_at
+
+    @property
+    def resumes_at(self) -> datetime | None:
+        """When the pause ends by itself, or None if the queue has no timed pause."""
+        is_current = self.paused_at is not None and self.resumed_at is None
+        return self.paused_until if is_current else None
+
+
+def read_queue_rows(rows: models.QuerySet[Queue]) -> list[Any]:
+    """Return the rows, with a pause that has ended shown as resumed even if it isn't cleared.
+
+    So `paused_at` and `paused_until` describe the pause, if any, that was in effect at
+    `read_at`, the time of the query.
+    """
+    queues: list[Any] = list(rows.annotate(read_at=DATABASE_NOW))
+    for queue in queues:
+        end = queue.paused_until = queue.resumes_at
+        if end and end <= queue.read_at:
+            queue.paused_at, queue.paused_until, queue.resumed_at = None, None, end
+    return queues

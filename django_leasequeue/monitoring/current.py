@@ -20,6 +20,7 @@ from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
+from django_leasequeue.models.queue import read_queue_rows
 from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, get_worker_state
 from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.failure_counts import read_failures
@@ -66,6 +67,7 @@ class QueueFigures(AsDictMixin):
     - `workers`: live workers that serve the queue.
     - `paused_at`, `paused_by`, `reason`: details of the pause; None and "" if it is not
       paused.
+    - `paused_until`: when the pause ends by itself; None unless it is a timed pause.
     - `more`: the names of the counts that may be incomplete.
     """
 
@@ -81,6 +83,7 @@ class QueueFigures(AsDictMixin):
     paused_by: str = ""
     reason: str = ""
     more: tuple[str, ...] = ()
+    paused_until: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,12 +279,10 @@ def read_queues(
     Otherwise the first `limit` queues are listed, by default MAX_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
-    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, sorted(set(only)) or None)
+    lanes, line_due_in, _ = db.get_lanes_and_wake_delay(rows, sorted(set(only)) or None)
     need_workers = {lane.queue for lane in lanes if lane.due_in_seconds <= 0}
-    queue_rows: list[Any] = list(
-        Queue.objects.using(using).annotate(now=DATABASE_NOW).order_by()
-    )
-    paused = {row.name: row for row in queue_rows if row.is_paused}
+    queue_rows = read_queue_rows(Queue.objects.using(using).order_by())
+    paused = {row.name: row for row in queue_rows if row.paused_at}
     running_jobs, (blocked, in_lines) = (
         _read_running_jobs(rows),
         _count_blocked_jobs(rows),
@@ -301,7 +302,7 @@ def read_queues(
         oldest[lane.queue] = max(oldest.get(lane.queue, 0.0), waited)
     for row in queue_rows:
         if row.name in oldest and row.resumed_at is not None:
-            resumed_for = max(0.0, (row.now - row.resumed_at).total_seconds())
+            resumed_for = max(0.0, (row.read_at - row.resumed_at).total_seconds())
             oldest[row.name] = min(oldest[row.name], resumed_for)
     omitted = names.difference(selected)
     most_blocked = [name for name, _ in blocked.most_common() if name in omitted]
@@ -358,7 +359,7 @@ def read_queues(
 def _get_pause_details(row: Queue | None) -> dict[str, Any]:
     if row is None:
         return {}
-    names = ("paused_at", "paused_by", "reason")
+    names = ("paused_at", "paused_until", "paused_by", "reason")
     return {name: getattr(row, name) for name in names}
 
 

@@ -7,11 +7,15 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
+from django.urls import reverse_lazy
 from django.utils.html import strip_tags
 
+from django_leasequeue.admin.dashboard import DASHBOARD_URL_NAME
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
+from django_leasequeue.testing import moving_clock
+from django_leasequeue.time_formats import format_local_time
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import (
     JOBS,
@@ -24,6 +28,8 @@ from tests.admin.pages import (
     patch_monitoring_limits,
 )
 from tests.support.factories import JobFactory, make_worker
+
+DASHBOARD = reverse_lazy(f"admin:{DASHBOARD_URL_NAME}")
 
 
 def run_action(client, action, *names):
@@ -281,3 +287,40 @@ def test_list_query_count_is_constant(admin_client):
     for number in range(20):
         Queue.objects.pause(f"queue {number}")
     assert len(page_queries(admin_client, QUEUES)) == len(few)
+
+
+@pytest.mark.parametrize(
+    ("url", "data"),
+    [
+        (f"{QUEUES}add/", {"name": "mail"}),
+        (QUEUES, {"action": "pause", "_selected_action": "mail", "reason": ""}),
+        (DASHBOARD, {"verb": "pause", "queue": "mail"}),
+    ],
+    ids=["form", "action", "dashboard"],
+)
+def test_pause_for_a_duration(admin_client, url, data):
+    JobFactory(queue="mail")
+    admin_client.post(url, {**data, "duration": "soon"})
+    assert paused_queue_names() == set()
+    admin_client.post(url, {**data, "duration": "3600"})
+    queue = Queue.objects.get()
+    assert 1800 < (queue.resumes_at - queue.paused_at).total_seconds() <= 3600
+
+
+def test_pages_show_a_timed_pause_until_it_ends(admin_client):
+    def read(url):
+        return admin_client.get(url).content.decode()
+
+    assert 'name="duration"' in read(f"{QUEUES}add/")
+    Queue.objects.pause("mail", until=3600)
+    end = format_local_time(Queue.objects.get().resumes_at)
+    detail = f"{QUEUES}mail/change/"
+    assert f"until {end}" in read(QUEUES)
+    assert f"until {end}" in read(DASHBOARD)
+    assert "field-paused_until" in read(detail)
+    with moving_clock() as clock:
+        clock.move(3600)
+        assert end not in read(QUEUES)
+        assert "field-paused_until" not in read(detail)
+        admin_client.post(f"{QUEUES}mail/delete/", {"post": "yes"})
+    assert not Queue.objects.exists()

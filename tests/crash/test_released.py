@@ -409,3 +409,28 @@ def get_old_version_child(process):
     [child] = process.children() or [None]
     command = Path(f"/proc/{child}/cmdline").read_text() if child else ""
     return child if "\0django_leasequeue.worker.child\0" in command else None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unpacked", ["0.1.0", "0.2.0.dev0"], indirect=True)
+def test_old_processes_beside_a_timed_pause(start, tmp_path):
+    def run(version, *lines):
+        imports = "from django_leasequeue.models import Queue"
+        wait_for_success(start(version, script="\n".join([imports, *lines])))
+
+    drain = "call_command('runjobs', '--drain', '--in-process')"
+    run(
+        "new",
+        "call_command('migrate', verbosity=0)",
+        "for name in 'ab': Queue.objects.pause(name, until=3600)",
+        "for name in 'ab': tasks.note.using(queue=name).dispatch(path, name)",
+    )
+    run("old", drain, "assert Queue.objects.resume('b') and Queue.objects.pause('b')")
+    assert not (tmp_path / "log").exists()
+    run(
+        "new",
+        "from django_leasequeue.testing import run_jobs",
+        "assert run_jobs(exclude='a', through=7200) == []",
+    )
+    run("old", drain)
+    assert (tmp_path / "log").read_text().split() == ["a", "old"]

@@ -177,6 +177,14 @@ def test_check_respects_paused_queues_and_its_options(clock):
     assert reported_stuck_ids(queues=("default",)) == [job.pk]
 
 
+def test_check_counts_from_the_end_of_a_timed_pause(clock):
+    job = JobFactory(blocked=1)
+    Queue.objects.pause("default", until=2 * HOUR)
+    for expected in ([], [], [job.pk]):
+        clock.move(HOUR)
+        assert reported_stuck_ids() == expected
+
+
 def test_a_job_that_is_unblocked_during_the_check(clock, monkeypatch):
     JobFactory(blocked=1)
     clock.move(HOUR)

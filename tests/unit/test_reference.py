@@ -184,12 +184,12 @@ def test_command_options_are_documented(name):
             assert action.dest.upper() in SETTINGS
 
 
-def test_resumequeue_has_pausequeue_options_except_reason():
+def test_resumequeue_has_pausequeue_options_except_reason_and_until():
     both = [
         load_command_class("django_leasequeue", f"{word}queue") for word in QUEUE_VERBS
     ]
     pause, resume = (own_options(one.create_parser("m", "x")) for one in both)
-    assert pause.keys() - resume.keys() == {"--reason"}
+    assert pause.keys() - resume.keys() == {"--reason", "--until"}
     assert resume.keys() < pause.keys()
 
 

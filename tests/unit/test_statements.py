@@ -106,6 +106,8 @@ def test_statements_name_only_existing_columns(statements_class):
     for model, name in (
         (Queue, "name"),
         (Queue, "paused_at"),
+        (Queue, "paused_until"),
+        (Queue, "resumed_at"),
         (WaitingLine, "wake_at"),
     ):
         known |= {model._meta.db_table, model._meta.get_field(name).column}

@@ -1,0 +1,161 @@
+"""Pause and resume queues.
+
+A timed pause is over as soon as the database's clock reaches `paused_until`, without
+any write. Earlier releases don't know that column, which has two consequences:
+
+- Their workers wait until `paused_at` is NULL. So a worker that polls after the end of a
+  pause clears it.
+- Their resume() leaves `paused_until` behind, which must not end their next pause. So a
+  timed pause sets `resumed_at` to NULL, and `paused_until` counts only while that lasts.
+
+db/base.py has the same conditions in SQL, and the Queue model in Python.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.db.models import Case, F, Q, QuerySet, When
+from django.utils import timezone
+
+from django_leasequeue import db
+from django_leasequeue.clock import Duration, delay_to_seconds, to_seconds
+from django_leasequeue.jobs.queues import truncate_for_column
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Queue
+
+# Seconds to retry a pause or resume after transient database errors.
+RETRY_SECONDS = 10.0
+
+_IS_TIMED = Q(
+    paused_at__isnull=False, paused_until__isnull=False, resumed_at__isnull=True
+)
+_HAS_ENDED = _IS_TIMED & Q(paused_until__lte=db.DatabaseNow())
+IS_PAUSED = Q(paused_at__isnull=False) & ~_HAS_ENDED
+# `resumed_at` comes first, because MySQL evaluates assignments from left to right.
+_CLEARED_PAUSE = {
+    "resumed_at": F("paused_until"),
+    "paused_at": None,
+    "paused_until": None,
+}
+
+
+def was_paused_after(time: datetime) -> Q:
+    """Return the filter for queues that are paused, or whose pause ended after `time`."""
+    had_ended = _IS_TIMED & Q(paused_until__lte=time)
+    return (Q(paused_at__isnull=False) & ~had_ended) | Q(resumed_at__gt=time)
+
+
+def pause(
+    rows: QuerySet[Queue],
+    name: str,
+    until: datetime | Duration | None,
+    by: str,
+    reason: str,
+) -> bool:
+    """Pause the queue or extend its pause. Return False if that would change nothing.
+
+    A single UPDATE decides, so the latest end wins among concurrent calls.
+    """
+    paused: dict[str, Any] = {
+        # This comes first, so that MySQL computes it from the other columns' old values.
+        "paused_at": db.DatabaseNow(),
+        "paused_until": None,
+        "paused_by": truncate_for_column(rows, "paused_by", _require_str("by", by)),
+        "reason": truncate_for_column(rows, "reason", _require_str("reason", reason)),
+    }
+    ends_sooner = _IS_TIMED
+    if until is not None:
+        now = db.database_now(rows.db)
+        end = _get_end(until, now)
+        if end <= now:
+            return False
+        ends_sooner &= Q(paused_until__lt=end)
+        since = Case(
+            When(IS_PAUSED, then="paused_at"),
+            default=db.DatabaseNow(),
+            output_field=db.get_field(rows.model, "paused_at"),
+        )
+        paused.update(paused_at=since, paused_until=end, resumed_at=None, resumed_by="")
+    changeable = rows.filter(Q(paused_at__isnull=True) | ends_sooner, name=name)
+    if _update_queue_row(changeable, paused):
+        return True
+    # The queue is either paused already or has no row yet. Another process may create
+    # the row concurrently, so ignore conflicts and let the second UPDATE decide.
+    create_row = partial(
+        rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True
+    )
+    db.retry_transient(rows.db, RETRY_SECONDS, create_row)
+    return _update_queue_row(changeable, paused)
+
+
+def _get_end(until: object, now: datetime) -> datetime:
+    """Validate the `until` of pause() and return it as a time, `now` at the earliest."""
+    if isinstance(until, int | float | timedelta):
+        return now + timedelta(seconds=delay_to_seconds(until, label="until"))
+    if not isinstance(until, datetime):
+        raise TypeError(
+            "until must be a datetime, seconds (a number) or a timedelta, "
+            f"not {type(until).__name__}."
+        )
+    if timezone.is_naive(until):
+        if settings.USE_TZ:
+            raise ValueError(
+                f"until must be an aware datetime, and {until!r} is naive. "
+                "Use timezone.make_aware(), or pass a timedelta."
+            )
+        until = timezone.make_aware(until, timezone.get_default_timezone())
+    remaining = max(until - now, timedelta(0))
+    to_seconds(remaining, label="The length of a pause")
+    return now + remaining
+
+
+def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
+    """Resume the queue and wake the workers. Return False if it wasn't paused.
+
+    `jobs_table` is the name of the job table, for the notification.
+    """
+    resumed = {
+        "paused_at": None,
+        "paused_until": None,
+        "resumed_at": db.DatabaseNow(),
+        "resumed_by": truncate_for_column(rows, "resumed_by", _require_str("by", by)),
+    }
+    row = rows.filter(name=name)
+    was_paused = _update_queue_row(row.filter(IS_PAUSED), resumed)
+    # If all workers are of an earlier release, nothing else clears a pause that has ended.
+    if was_paused or _update_queue_row(row.filter(_HAS_ENDED), _CLEARED_PAUSE):
+        db.notify_workers(rows.db, jobs_table)
+    return was_paused
+
+
+def clear_ended_pauses(jobs: QuerySet[Job]) -> None:
+    """Record the timed pauses that have ended as resumed, and wake the workers.
+
+    Locked rows are skipped, so that a claim never waits for a caller of pause().
+    """
+    model: type[Queue] = db.get_model_from_same_app(jobs.model, "Queue")
+    rows = QuerySet(model, using=jobs.db)
+    with db.write_transaction(jobs):
+        ended = rows.filter(_HAS_ENDED).values_list("name", flat=True)
+        names = db.lock_available_rows(ended)
+        # One UPDATE for several names could scan the table on MySQL, and meet locked rows.
+        for name in names:
+            rows.filter(name=name).update(**_CLEARED_PAUSE)
+        if names:
+            db.notify_workers(jobs.db, jobs.model._meta.db_table)
+
+
+def _update_queue_row(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
+    return db.retry_transient(rows.db, RETRY_SECONDS, rows.update, **values) == 1
+
+
+def _require_str(argument: str, text: object) -> str:
+    if isinstance(text, str):
+        return text
+    hint = ", such as user.get_username()" if argument == "by" else ""
+    raise TypeError(f"{argument} must be a str{hint}, not {type(text).__name__}.")
