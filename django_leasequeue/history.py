@@ -274,7 +274,11 @@ def _build_dispatched_event(job: Job) -> Event:
         "schedule": schedule,
         "tick": tick,
     }
-    params = {"by": by, "schedule": schedule, "tick": tick and format_local_time(tick)}
+    params: dict[str, Any] = {
+        "by": by,
+        "schedule": schedule,
+        "tick": tick and format_local_time(tick),
+    }
     if schedule is None:
         message_template = _("Dispatched by %(by)s.") if by else _("Dispatched.")
     elif tick is not None:
@@ -289,6 +293,10 @@ def _build_dispatched_event(job: Job) -> Event:
             message_template = _(
                 "Dispatched from the schedule “%(schedule)s” as an extra run, by %(by)s."
             )
+    if job.share is not None:
+        share = {"share": job.share, "weight": job.share_weight}
+        data, params = data | share, params | share
+        message_template += " " + _("Share: “%(share)s”, with weight %(weight)s.")
     return Event(
         job.created_at,
         Kind.DISPATCHED,
@@ -298,14 +306,14 @@ def _build_dispatched_event(job: Job) -> Event:
 
 
 def _iter_due_time_events(job: Job, now: datetime) -> Iterator[Event]:
-    if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
+    if job.expires_at and job.started_at is None and job.expires_at <= job.due_at:
         return  # The job expires before it becomes due.
-    if job.run_at > now and job.status == Status.PENDING:
+    if job.due_at > now and job.status == Status.PENDING:
         message_template = _("Next run is due.") if job.claims else _("Becomes due.")
-        yield Event(job.run_at, Kind.DUE, message_template)
+        yield Event(job.due_at, Kind.DUE, message_template)
     elif (
-        job.run_at > job.created_at + _MIN_DISPLAYED_DELAY
-        and (job.run_at <= job.started_at if job.started_at else not job.claims)
+        job.due_at > job.created_at + _MIN_DISPLAYED_DELAY
+        and (job.due_at <= job.started_at if job.started_at else not job.claims)
         and not any(
             entry["kind"] == events.MADE_DUE
             for entry in events.parse_events(job.events)
@@ -314,7 +322,7 @@ def _iter_due_time_events(job: Job, now: datetime) -> Iterator[Event]:
         # Only show "Became due" while `run_at` is still the job's original due time. If
         # `run_at` is later than the job's first start, a retry or snooze has
         # overwritten it.
-        yield Event(job.run_at, Kind.DUE, _("Became due."))
+        yield Event(job.due_at, Kind.DUE, _("Became due."))
 
 
 # --- Entries of the `events` column: manual actions, cancellations and releases

@@ -106,6 +106,13 @@ class GroupFilter(ExactValueFilter):
     parameter_name = "group"
 
 
+class ShareFilter(ExactValueFilter):
+    """Filter by share. It lists no choices, and is reached by a link on a job's page."""
+
+    title = _("share")
+    parameter_name = "share"
+
+
 class WorkerFilter(ExactValueFilter):
     """Filter by worker. It lists no choices; the worker page and the dashboard link to it."""
 

@@ -88,7 +88,7 @@ _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
 
 
 def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
-    """Render the job's task or queue as a link to all jobs with the same value."""
+    """Render the job's task, queue or share as a link to all jobs with the same value."""
     value = getattr(job, column)
     return _render_changelist_link(site, value, **{column: value})
 

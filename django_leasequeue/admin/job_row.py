@@ -128,6 +128,8 @@ def render_details_column(job: AnnotatedJob) -> str:
     if job.recoveries:
         text = ngettext("%(n)d recovery", "%(n)d recoveries", job.recoveries)
         parts.append(display.render_clipped(text % {"n": job.recoveries}))
+    if job.share is not None and job.status == Status.PENDING:
+        parts.append(display.render_clipped(f"{_('share')} {job.share}"))
     if job.dedup_id is not None:
         text = f"{_('dedup id')} {job.dedup_id}"
         parts.append(display.render_clipped(text, "leasequeue-dedup"))
@@ -193,7 +195,7 @@ def render_wait_or_run_time(job: AnnotatedJob) -> Any:
 
 
 def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
-    due = job.run_at
+    due = job.due_at
     title = _("due %(at)s") % {"at": format_local_time(due)}
     obstacles = get_obstacles(job, now)
     if Obstacle.NOT_DUE in obstacles:

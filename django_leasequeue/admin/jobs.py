@@ -36,6 +36,7 @@ from django_leasequeue.admin.job_filters import (
     PendingStateFilter,
     QueueFilter,
     ScheduleFilter,
+    ShareFilter,
     TaskFilter,
     WorkerFilter,
 )
@@ -59,6 +60,7 @@ from django_leasequeue.jobs.step_reports import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
+from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.workflows import dependencies
 
@@ -77,6 +79,7 @@ FIELDS_OMITTED_WHEN_EMPTY: dict[str, tuple[str, ...]] = {
     field.name: (field.name,) for field in Job._meta.fields if field.name != "status"
 } | {
     "dedup_holder": _DEDUP_ID_COLUMNS,
+    "share_link": ("share",),
     "superseded_by_link": ("superseded_by",),
     "worker_link": ("worker",),
 }
@@ -106,6 +109,9 @@ def format_timeout(job: AnnotatedJob) -> str:
 
 
 ARGS_FIELD = display.make_row_display(Job, "args", render_arguments)
+DUE_TIME_FIELD = display.make_row_display(
+    Job, "run_at", lambda job: time_formats.format_local_time(job.due_at)
+)
 TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
@@ -141,7 +147,8 @@ class JobAdmin(
         "dedup_id",
         "priority",
         "created_at",
-        "run_at",
+        *DUE_TIME_COLUMNS,
+        "share",
         "expires_at",
         "started_at",
         "last_attempted_at",
@@ -171,6 +178,7 @@ class JobAdmin(
         ErrorMessageFilter,
         ScheduleFilter,
         GroupFilter,
+        ShareFilter,
         WorkerFilter,
     )
     # Allow sorting only by the primary key ("age" uses it too). Any other order would
@@ -189,6 +197,7 @@ class JobAdmin(
             None,
             (STATUS_FIELD, "task_link"),
             ("queue_link", "priority", "attempts_made", "worker_link"),
+            ("share_link", "share_weight"),
             "why",
             *_make_json_displays("progress"),
             ERRORS_FIELD,
@@ -227,7 +236,11 @@ class JobAdmin(
         # The timeline shows most of these times too.
         collapsed_fieldset(
             _("Times"),
-            _make_datetime_displays("created_at", "run_at", "unblocked_at"),
+            (
+                *_make_datetime_displays("created_at"),
+                DUE_TIME_FIELD,
+                *_make_datetime_displays("unblocked_at"),
+            ),
             _make_datetime_displays("started_at", "last_attempted_at", "finished_at"),
             (*_make_datetime_displays("run_started_at"), "run_seconds", TIMEOUT_FIELD),
             _make_datetime_displays("cancel_requested_at", "expires_at"),
@@ -361,6 +374,13 @@ class JobAdmin(
         """Show the queue name as a link to all jobs in that queue."""
         return job_page.render_filtered_job_list_link(
             job, "queue", self.admin_site.name
+        )
+
+    @admin.display(description=_("share"))
+    def share_link(self, job: AnnotatedJob) -> str:
+        """Show the share's key as a link to all jobs of that share."""
+        return job_page.render_filtered_job_list_link(
+            job, "share", self.admin_site.name
         )
 
     @admin.display(description=_("worker"))

@@ -70,7 +70,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         initial=dict,
         help_text=_(
             "Options for its jobs: queue, priority, max_attempts, timeout, expires, group, meta, "
-            'dedup, concurrency, rate. Example: {"queue": "mail", "priority": 10}.'
+            'dedup, concurrency, rate, share. Example: {"queue": "mail", "priority": 10}.'
         ),
     )
 

@@ -101,6 +101,7 @@ class CauseKind(StrEnum):
     AWAITS_GROUP = "awaits_group"
     AWAITS_JOBS = "awaits_jobs"
     RUNS_ALONE = "runs_alone"
+    TAKES_TURNS = "takes_turns"
     BEHIND_OTHER_JOBS = "behind"
     NEXT_IN_QUEUE = "next"
 

@@ -159,4 +159,4 @@ def get_not_due_filter() -> Q:
 
 def get_time_job_became_ready(job: Job) -> datetime:
     """Return when a ready job began to wait for a worker. Time spent blocked doesn't count."""
-    return max(job.run_at, job.unblocked_at or job.run_at)
+    return max(job.due_at, job.unblocked_at or job.due_at)

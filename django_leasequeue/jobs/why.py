@@ -479,11 +479,13 @@ def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:
     """Return a cause that gives the number of jobs ahead of this one in its queue."""
     count = count_jobs_ahead(diagnostics)
     workers = sorted(worker.name for worker in diagnostics.workers_serving_queue)
-    data = {
+    data: dict[str, Any] = {
         "ahead": min(count, MAX_COUNTED_JOBS_AHEAD),
         "more": count > MAX_COUNTED_JOBS_AHEAD,
         "workers": workers[:50],
     }
+    if diagnostics.job.share is not None:
+        return _explain_share(diagnostics.job, data)
     params = {"count": min(count, MAX_COUNTED_JOBS_AHEAD), "workers": len(workers)}
     if count > MAX_COUNTED_JOBS_AHEAD:
         sentence = _("It is waiting behind more than %(count)d jobs of its queue.")
@@ -506,10 +508,32 @@ def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:
     return Cause(CauseKind.NEXT_IN_QUEUE, sentence % params, data)
 
 
+def _explain_share(job: Job, position: dict[str, Any]) -> Cause:
+    data = {"share": job.share, "weight": job.share_weight, **position}
+    turns = _(
+        "Its share “%(share)s”, with weight %(weight)s, takes turns with the other shares of "
+        "its queue and priority."
+    )
+    if position["more"]:
+        ahead = _(
+            "It is behind more than %(ahead)d jobs of its share or of a higher priority."
+        )
+    elif position["ahead"]:
+        ahead = ngettext(
+            "It is behind %(ahead)d job of its share or of a higher priority.",
+            "It is behind %(ahead)d jobs of its share or of a higher priority.",
+            position["ahead"],
+        )
+    else:
+        ahead = _("It is next in its share.")
+    return Cause(CauseKind.TAKES_TURNS, Sentence(f"{turns} {ahead}", data), data)
+
+
 def count_jobs_ahead(diagnostics: JobDiagnostics) -> int:
     """Return how many due jobs in the queue are ahead of this one.
 
-    Counting stops at MAX_COUNTED_JOBS_AHEAD + 1.
+    Counting stops at MAX_COUNTED_JOBS_AHEAD + 1. If the job has a share, the jobs that it
+    takes turns with are left out, since their order isn't decided yet.
 
     This takes three queries: one to list the priorities in use, one to count the jobs
     with a higher priority, and one to count the earlier jobs with the same priority. It
@@ -548,13 +572,20 @@ def _count_matching_jobs_ahead(
         return count
     earlier = due_earlier_condition(job.run_at, job.pk)
     return count + _count_pending_jobs_in_queue(
-        diagnostics, blocked_filter & Q(priority=job.priority) & earlier
+        diagnostics, blocked_filter & Q(priority=job.priority) & earlier, job.share
     )
 
 
-def _count_pending_jobs_in_queue(diagnostics: JobDiagnostics, condition: Q) -> int:
+def _count_pending_jobs_in_queue(
+    diagnostics: JobDiagnostics, condition: Q, share: str | None = None
+) -> int:
     job, rows = diagnostics.job, diagnostics.rows
     waiting = rows.filter(status=Status.PENDING, suspect=job.suspect, queue=job.queue)
-    waiting = db.force_index(waiting, "leasequeue_claim")
+    if share is None:
+        waiting = db.force_index(waiting, "leasequeue_claim")
+    else:
+        # On MySQL, the index of tokens also finds the pending jobs of a share.
+        of_share = waiting.filter(share=share, processing_token=None)
+        waiting = db.force_index(of_share, "leasequeue_token")
     ids = waiting.filter(condition).order_by().values_list("pk", flat=True)
     return len(ids[: MAX_COUNTED_JOBS_AHEAD + 1])

@@ -256,7 +256,7 @@ def require_ids_or_filters(context: CommandContext) -> None:
     if not context.arguments["ids"] and not has_filters(context):
         raise usage_error(
             "Specify job ids, or select jobs with --queue, --task, --status, --state, --group, "
-            "--error, --message, --older-than, --since or --until."
+            "--share, --error, --message, --older-than, --since or --until."
         )
 
 

@@ -49,6 +49,7 @@ from django_leasequeue.management.job_selection import (
     warn_about_misspelt_filters,
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
+from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_duration, format_local_time
@@ -74,6 +75,7 @@ _LIST_COLUMNS = (
     "queue",
     "task",
     "group",
+    "share",
     "dedup_id",
     "priority",
     "attempts",
@@ -86,6 +88,7 @@ _LIST_COLUMNS = (
 )
 # Columns that are loaded only to compute the "when" and "note" cells.
 _EXTRA_LIST_COLUMNS = (
+    *DUE_TIME_COLUMNS,
     "expires_at",
     "started_at",
     "blocked",
@@ -193,7 +196,11 @@ def _get_paused_queues(
 
 def _job_as_dict(job: JobWithQueryTime, paused: set[str]) -> dict[str, Any]:
     columns = {name: getattr(job, name) for name in _LIST_COLUMNS}
-    return {**columns, "state": get_pending_state(job, job.now, paused)}
+    return {
+        **columns,
+        "run_at": job.due_at,
+        "state": get_pending_state(job, job.now, paused),
+    }
 
 
 def _build_note_column(
@@ -246,6 +253,8 @@ def _describe_pending_states(
             note = "queue paused"
         elif Obstacle.QUEUE_PAUSED in obstacles:
             note += ", queue paused"
+        if job.share is not None:
+            note += f", share {job.share}"
         notes[job.pk] = note
     return notes
 
@@ -277,10 +286,10 @@ def _describe_timing(job: JobWithQueryTime, paused: set[str]) -> str:
         return f"for {since(job.last_attempted_at)}"
     obstacles = get_obstacles(job, job.now, paused)
     if Obstacle.NOT_DUE in obstacles:
-        return f"in {format_duration((job.run_at - job.now).total_seconds())}"
-    if not obstacles and get_time_job_became_ready(job) > job.run_at:
+        return f"in {format_duration((job.due_at - job.now).total_seconds())}"
+    if not obstacles and get_time_job_became_ready(job) > job.due_at:
         return f"ready for {since(get_time_job_became_ready(job))}"
-    return f"due for {since(job.run_at)}"
+    return f"due for {since(job.due_at)}"
 
 
 # --- jobs show
@@ -326,6 +335,7 @@ def show_job(context: CommandContext) -> str | None:
     columns = {
         field.name: getattr(job, field.attname) for field in _get_ordered_fields()
     }
+    columns["run_at"] = job.due_at
     steps = _fetch_steps(job)
     redaction = registry.get_redaction(job.task)
     if redaction is not None:
@@ -384,7 +394,9 @@ def show_job(context: CommandContext) -> str | None:
 
 def _get_ordered_fields() -> Any:
     """Return the concrete fields of Job, with the most important ones first."""
-    fields = Job._meta.concrete_fields
+    # The columns of a turn would be mistaken for real times.
+    turn_columns = set(DUE_TIME_COLUMNS) - {"run_at"}
+    fields = [f for f in Job._meta.concrete_fields if f.name not in turn_columns]
     leading = [
         field for name in _FIELDS_SHOWN_FIRST for field in fields if field.name == name
     ]

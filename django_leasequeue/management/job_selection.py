@@ -39,6 +39,7 @@ _FILTER_OPTIONS = (
     "status",
     "state",
     "group",
+    "share",
     "error",
     "message",
     "older_than",
@@ -112,6 +113,8 @@ def filter_jobs(
         jobs = jobs.filter(task__in=get_task_name_and_aliases(arguments["task"]))
     if arguments["group"] is not None:
         jobs = jobs.filter(group=arguments["group"])
+    if arguments["share"] is not None:
+        jobs = jobs.filter(share=arguments["share"])
     if get_error_filter(context):
         jobs = jobs.filter(MAY_HAVE_ERROR)
     if arguments["older_than"] is not None:
@@ -229,6 +232,12 @@ def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
         type=validate_nonempty_argument,
         metavar="LABEL",
         help="Only jobs in this group.",
+    )
+    parser.add_argument(
+        "--share",
+        type=validate_nonempty_argument,
+        metavar="KEY",
+        help="Only jobs of this share, such as tenant:7.",
     )
     add_error_arguments(parser)
     parser.add_argument(

@@ -43,6 +43,17 @@ def create_step(job, **values):
     Step.objects.create(job=job, recorded_at=DatabaseNow(), **{**defaults, **values})
 
 
+def create_long_steps(job, text):
+    """Give the job an unfinished loop, sleep and wait, and a signal that came early."""
+    position = {"done": 1, "total": 3, "key": text}
+    create_step(job, kind="loop", name=f"loop:{text}", result=position)
+    for kind in ("signal", "sleep"):
+        wake_at = DatabaseNow(3600)
+        create_step(job, kind=kind, name=f"{kind}:{text}", result=None, wake_at=wake_at)
+    early = {"result": text, "signalled_at": DatabaseNow()}
+    create_step(job, kind="signal", name=f"signal:{text}2", **early)
+
+
 def page(client, url, status=200):
     """Fetch a page and return its HTML with the <wbr> tags removed."""
     response = client.get(url)

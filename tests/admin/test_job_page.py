@@ -50,6 +50,7 @@ def test_page_has_every_column(model, shows):
     names = names - extra | {"id"}
     if model is Job:
         names |= {"attempts", "max_attempts", "group_wait", "dependencies"}
+        names |= {"turn_at", "run_at_before_turn"}  # "run_at" shows the real due time.
     names = {name.removesuffix("_link") for name in names}
     assert names == {field.name for field in model._meta.get_fields()}
 

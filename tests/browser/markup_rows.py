@@ -3,7 +3,7 @@
 import itertools
 
 from django_leasequeue.models import Job, Queue, Schedule
-from tests.admin.pages import create_step
+from tests.admin.pages import create_long_steps, create_step
 from tests.support.factories import JobFactory, make_worker
 from tests.support.run_counts import report_runs
 from tests.support.scheduling import create_schedule
@@ -33,6 +33,8 @@ def create_rows(text=MARKUP):
             queue=text,
             task=long_text,
             group=text,
+            share=text,
+            share_weight=2,
             dedup_id=f"{number} {long_text}",
             released_dedup_id=text,
             worker=text,
@@ -49,6 +51,9 @@ def create_rows(text=MARKUP):
             meta={text: text},
             errors=[error, text, {"traceback": text}],
         )
+        if state == "scheduled":
+            Job.objects.filter(pk=job.pk).update(claims=1)
+            create_long_steps(job, text)
         if job.claims:
             create_step(job, name=text, result=text, worker=text)
     make_worker(name=text, host=text, queues=[text], tasks=[text])

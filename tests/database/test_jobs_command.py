@@ -267,7 +267,7 @@ def test_show(jobs):
     assert data["args"] == ["Zoë"] and data["errors"][-1] == entry
     assert data["steps"][0]["name"] == "charge"
     assert set(data) == {
-        *row(job),
+        *row(job).keys() - {"turn_at", "run_at_before_turn"},
         "after",
         "followers",
         "steps",

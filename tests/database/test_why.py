@@ -479,9 +479,10 @@ def test_rate_limited_and_then_in_waiting_line():
 
 
 def test_every_kind_has_a_test():
-    """Every type of cause is mentioned in this file, or in that about steps."""
+    """Every type of cause is mentioned in this file, or in those about steps and shares."""
     text = Path(__file__).read_text()
-    text += Path(__file__).with_name("test_step_reports.py").read_text()
+    for name in ("test_step_reports.py", "test_share_reports.py"):
+        text += Path(__file__).with_name(name).read_text()
     missing = [kind.name for kind in CauseKind if f"Kind.{kind.name}" not in text]
     assert missing == []
 
