@@ -185,8 +185,8 @@ class JobDiagnostics:
         )
 
     @cached_property
-    def queue_pause_info(self) -> dict[str, Any] | None:
-        """When, by whom and why the job's queue was paused, or None if it isn't paused."""
+    def paused_queue(self) -> Queue | None:
+        """The row of the job's queue, or None if it isn't paused."""
         model: type[Queue] = db.get_model_from_same_app(self.rows.model, "Queue")
         paused = (
             model.objects.using(self.rows.db)
@@ -194,8 +194,7 @@ class JobDiagnostics:
             .filter(pk=self.job.queue)
             .order_by()
         )
-        pauses = list(paused.values("paused_at", "paused_by", "reason")[:1])
-        return dict(pauses[0]) if pauses else None
+        return next(iter(paused), None)
 
     @cached_property
     def open_steps(self) -> list[StepWithResultPrefix]:
@@ -206,7 +205,7 @@ class JobDiagnostics:
     @cached_property
     def obstacles(self) -> list[Obstacle]:
         """The reasons why workers can't claim the job now, including a paused queue."""
-        paused_queues = [self.job.queue] if self.queue_pause_info else []
+        paused_queues = [self.job.queue] if self.paused_queue else []
         return get_obstacles(self.job, self.now, paused_queues)
 
 

@@ -307,10 +307,16 @@ def _is_from_latest_run(job: Job, at: str) -> bool:
 
 
 def _explain_paused_queue(diagnostics: JobDiagnostics) -> Cause:
-    pause = diagnostics.queue_pause_info
-    assert pause is not None
-    at, by, reason = pause["paused_at"], pause["paused_by"], pause["reason"]
-    data = {"queue": diagnostics.job.queue, "at": at, "by": by, "reason": reason}
+    queue = diagnostics.paused_queue
+    assert queue is not None
+    at, until, by, reason = (
+        queue.paused_at,
+        queue.resumes_at,
+        queue.paused_by,
+        queue.reason,
+    )
+    assert at is not None
+    data = {"queue": queue.name, "at": at, "until": until, "by": by, "reason": reason}
     params = {
         "queue": diagnostics.job.queue,
         "at": format_local_time(at),
@@ -320,6 +326,9 @@ def _explain_paused_queue(diagnostics: JobDiagnostics) -> Cause:
     sentence = _("Its queue “%(queue)s” has been paused since %(at)s.")
     if by:
         sentence = _("Its queue “%(queue)s” has been paused since %(at)s, by %(by)s.")
+    if until is not None:
+        params["until"] = format_local_time(until)
+        sentence += " " + _("The pause ends at %(until)s.")
     if reason:
         sentence += " " + _("Reason: %(why)s")
     return Cause(CauseKind.QUEUE_PAUSED, Sentence(sentence, params), data)

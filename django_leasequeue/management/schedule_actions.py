@@ -28,6 +28,7 @@ from django_leasequeue.management.terminal import format_error, get_system_usern
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules.times import CRON
+from django_leasequeue.shares import Share
 from django_leasequeue.tasks.recurrence import cron, every
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.worker.log import plural
@@ -214,7 +215,11 @@ def _create_or_update_schedule(
                 f"--{option} is {flags[option]!r}, but --options has {options[option]!r} for "
                 "it; keep one."
             )
-    for option, option_class in (("dedup", Dedup), ("concurrency", Concurrency)):
+    for option, option_class in (
+        ("dedup", Dedup),
+        ("concurrency", Concurrency),
+        ("share", Share),
+    ):
         if isinstance(options.get(option), dict):
             options[option] = option_class(**options[option])
     if "cron" in flags:

@@ -11,7 +11,7 @@ from django_leasequeue.admin import dispatch_page
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Tally
 from django_leasequeue.tasks.manual import ManualTask
-from tests.admin.pages import create_step, page
+from tests.admin.pages import create_long_steps, create_step, page
 from tests.admin.pseudo_language import untranslated_strings, use_pseudo_language
 from tests.browser.pages import crawl
 from tests.support.factories import JobFactory, make_worker
@@ -95,6 +95,9 @@ def sample_rows(admin_user):
             error = dict.fromkeys(("exception_class", "message", "traceback"), "data")
             errors = [{**error, "attempt": 2, "worker": "data", "times": 3}]
             Job.objects.filter(pk=job.pk).update(errors=errors)
+        if state == "scheduled":
+            Job.objects.filter(pk=job.pk).update(claims=1, share="data", share_weight=2)
+            create_long_steps(job, "data")
         if job.claims:
             create_step(job, name="data", result="data", worker="data")
     LogEntry.objects.log_actions(

@@ -7,6 +7,7 @@ import pytest
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import why
 from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.models import Schedule
 from django_leasequeue.time_formats import format_local_time
 from tests.admin.pages import (
     JOBS,
@@ -62,6 +63,15 @@ def test_real_due_time_is_shown_instead_of_the_turn(admin_client, jobs):  # noqa
     query_count = len(page_queries(admin_client, JOBS))
     make_job_with_turn()
     assert len(page_queries(admin_client, JOBS)) == query_count
+
+
+def test_schedule_with_a_weighted_share(jobs):  # noqa: F811
+    output = jobs(
+        *("schedules", "put", "sync", "--task", "tests.tasks.add", "--every", "1h"),
+        *("--args", "[1, 2]", "--options", '{"share": {"key": "a", "weight": 3}}'),
+    )
+    assert output.code == 0, output.err
+    assert Schedule.objects.get().options["share"] == {"key": "a", "weight": 3}
 
 
 def test_filter_by_share(admin_client, jobs):  # noqa: F811

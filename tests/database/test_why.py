@@ -478,6 +478,14 @@ def test_rate_limited_and_then_in_waiting_line():
         assert causes(job)[0].kind is CauseKind.AWAITS_TURN
 
 
+def test_pause_with_an_end():
+    job = JobFactory()
+    Queue.objects.pause("default", until=3600)
+    cause, until = causes(job)[0], Queue.objects.get().paused_until
+    assert cause.data["until"] == until
+    assert cause.sentence.endswith(f"The pause ends at {format_local_time(until)}.")
+
+
 def test_every_kind_has_a_test():
     """Every type of cause is mentioned in this file, or in those about steps and shares."""
     text = Path(__file__).read_text()
