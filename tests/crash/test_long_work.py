@@ -4,9 +4,11 @@ import os
 import signal
 
 import pytest
+from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Step
+from django_leasequeue.worker.supervisor.child_process import can_measure_memory
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
 from tests.support.long_work import copied_rows, create_rows
@@ -92,3 +94,19 @@ def test_no_signal_is_lost_among_many(worker):
         jobs.append((tasks.wait, tasks.await_)[number % 2].dispatch().job)
         tasks.approve.dispatch(jobs[-1].pk)
     assert {job.wait(DEADLINE) for job in jobs} == {"from a task"}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not can_measure_memory(), reason="Needs /proc")
+def test_memory_stays_flat_over_a_million_rows(worker):
+    create_rows(["x" * 50])
+    with connection.cursor() as cursor:
+        for _ in range(20):
+            cursor.execute(
+                "INSERT INTO tests_effect (name, pid) SELECT name, pid FROM tests_effect"
+            )
+    job = tasks.measure_memory.dispatch().job
+    worker()
+    memory = job.wait(10 * DEADLINE)
+    assert job.progress["done"] == 2**20
+    assert memory[-1] < 1.1 * memory[1]

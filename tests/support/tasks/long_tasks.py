@@ -5,6 +5,7 @@ import os
 
 from django_leasequeue import task
 from django_leasequeue.models import Job
+from django_leasequeue.worker.supervisor.child_process import get_resident_memory_bytes
 from tests.models import Effect
 from tests.support.helpers import eventually
 from tests.support.tasks.worker_tasks import _announce_and_wait, _append_line
@@ -87,3 +88,15 @@ async def aannounce_suspensions(context, path):
         await context.asleep("trial", DAY)
     finally:
         await asyncio.to_thread(_announce_and_wait, path, value)
+
+
+@task(takes_context=True)
+def measure_memory(context):
+    """Return the process's resident memory at every 10,000th row."""
+    return [
+        get_resident_memory_bytes(os.getpid())
+        for number, _ in enumerate(
+            context.each("rows", Effect.objects.all(), batch_size=1000)
+        )
+        if number % 10_000 == 0
+    ]
