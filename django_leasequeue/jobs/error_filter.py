@@ -24,6 +24,7 @@ from django_leasequeue.db.expressions import TextAfterLast
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.batching import split_into_batches
 from django_leasequeue.jobs.causes import get_last_error
+from django_leasequeue.jobs.step_reports import has_open_steps_expression
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.error_places import Place, find_chained_class, find_place
@@ -114,9 +115,11 @@ def read_current_errors(jobs: QuerySet[Job], ids: Iterable[int]) -> Iterator[Job
         rows: Any = db.force_index(db.filter_by_ids(table, batch)).filter(
             db.prevent_index_use(MAY_HAVE_ERROR, using=jobs.db)
         )
+        rows = rows.annotate(has_open_steps=has_open_steps_expression())
         for row in rows.annotate(last_errors=_END_OF_ERRORS, due=DUE_AT).values_list(
             *("pk", "queue", "task", "status", "round", "claims", "attempts"),
             *("recoveries", "finished_at", "due", "last_errors"),
+            *("last_attempted_at", "has_open_steps"),
             named=True,
         ):
             entry = _decode_last_entry(row.last_errors)
@@ -148,6 +151,10 @@ def _decode_last_entry(text: str) -> dict[str, Any]:
 
 def _awaits_retry(row: Any, entry: dict[str, Any]) -> bool:
     """Return whether a pending job's last error occurred since it was last started over."""
+    if row.has_open_steps and row.last_attempted_at:
+        at = _parse_time(get_last_error([entry])["at"])
+        if at is not None and at < row.last_attempted_at:
+            return False  # The retry has run, and ended in a loop, sleep or wait.
     # Outages, unknown tasks and lost workers use up no attempt.
     return bool(
         row.attempts
