@@ -357,7 +357,10 @@ class JobChangeList(OnlyListedFieldsChangeList):
     @property
     def filter_shortcuts(self) -> Iterator[dict[str, Any]]:
         """Links to the most common filters, shown above the list."""
-        for choice in (Status.FAILED, Status.RUNNING, *PendingState):
+        # More links would take another line. The sidebar offers these states too.
+        omitted = (PendingState.SLEEPING, PendingState.AWAITS_SIGNAL)
+        states = [state for state in PendingState if state not in omitted]
+        for choice in (Status.FAILED, Status.RUNNING, *states):
             key = "state" if isinstance(choice, PendingState) else "status__exact"
             params_to_remove = [
                 "state",
