@@ -1,10 +1,12 @@
 """Check that the code samples and commands in docs/workers.md work as described."""
 
 import shlex
+from unittest import mock
 
 import pytest
 from django.core.management import call_command
 
+from django_leasequeue import Snooze
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Queue
 from tests import tasks
@@ -14,7 +16,9 @@ from tests.support.processes import ROOT
 pytestmark = pytest.mark.django_db(transaction=True)
 
 WORKERS_PAGE = (ROOT / "docs/workers.md").read_text()
-PAUSE_EXAMPLE, RUN_JOB_EXAMPLE = documents.blocks("python", WORKERS_PAGE)
+PAUSE_EXAMPLE, TIMED_PAUSE_EXAMPLE, RUN_JOB_EXAMPLE = documents.blocks(
+    "python", WORKERS_PAGE
+)
 
 
 def test_queue_selection_table():
@@ -45,6 +49,17 @@ def test_pause_example():
     row = Queue.objects.get()
     assert (row.paused_by, row.resumed_by) == ("ann", "bob")
     assert not row.is_paused
+
+
+def test_timed_pause_example():
+    crm = mock.Mock()
+    crm.sync.return_value = mock.Mock(status_code=429, headers={"Retry-After": "3600"})
+    # A registered task would add its queue to those that other tests expect.
+    with mock.patch("django_leasequeue.task", lambda queue: lambda function: function):
+        exec(TIMED_PAUSE_EXAMPLE, namespace := {"crm": crm})
+    with pytest.raises(Snooze):
+        namespace["sync_contact"](1)
+    assert Queue.objects.paused().get(name="crm").resumes_at
 
 
 def test_run_job_example(capsys):
