@@ -16,6 +16,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.clock import to_seconds
+from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.current import (
@@ -60,7 +61,7 @@ class Limits:
     - `host`: a host that must have a live worker. If set, a worker that recently
       stopped making progress only causes a warning.
     - `need_workers`: whether each queue with ready jobs must have a live worker that
-      serves it.
+      serves it, or a timed worker (`runjobs --for`) that isn't overdue.
     """
 
     max_age: float | None = 300.0
@@ -306,14 +307,25 @@ def _check_queues_without_workers(
     if not limits.need_workers:
         return
     live = [worker for worker in snapshot.workers if worker.is_live]
-    for queue in snapshot.need_workers:
-        is_checked = not limits.queues or queue in limits.queues
-        if is_checked and not any(worker.takes(queue) for worker in live):
+    unserved = [
+        queue
+        for queue in snapshot.need_workers
+        if (not limits.queues or queue in limits.queues)
+        and not any(worker.takes(queue) for worker in live)
+    ]
+    timed_workers = get_timed_workers(snapshot.database) if unserved else []
+    for queue in unserved:
+        timed = next((worker for worker in timed_workers if worker.takes(queue)), None)
+        if timed is None:
             sentence = _(
                 "Queue %(queue)r has ready jobs, but no live worker serves it. Start one with "
                 "manage.py runjobs."
             )
             yield _make_problem("workers", sentence, {"queue": queue})
+        elif timed.is_overdue:
+            data = {"queue": queue}
+            sentence = _("Queue %(queue)r has ready jobs, but no live worker.") % data
+            yield Problem("workers", f"{sentence} {timed.describe()}", data)
 
 
 def _check_late_schedules(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
@@ -428,8 +440,12 @@ def _check_no_live_worker(snapshot: Figures, limits: Limits) -> Iterator[Problem
     # If there are ready jobs, _check_queues_without_workers() reports a problem
     # instead of this warning.
     if limits.need_workers and not any_live and not snapshot.need_workers:
-        sentence = _("No worker is running. Start one with manage.py runjobs.")
-        yield _make_problem("no_worker", sentence, {})
+        timed_workers = get_timed_workers(snapshot.database)
+        if not timed_workers:
+            sentence = _("No worker is running. Start one with manage.py runjobs.")
+            yield _make_problem("no_worker", sentence, {})
+        elif timed_workers[0].is_overdue:
+            yield Problem("no_worker", timed_workers[0].describe(), {})
 
 
 def _check_long_runs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:

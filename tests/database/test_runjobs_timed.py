@@ -6,12 +6,13 @@ from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import OperationalError
+from django.db import OperationalError, connection
 
 from django_leasequeue import every, task
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import Declaration
+from django_leasequeue.schedules import firing, scheduler
 from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import stopping
@@ -21,7 +22,12 @@ from django_leasequeue.worker.child.pruner import Pruner
 from tests import tasks
 from tests.support.helpers import eventually, failing_statements, in_thread, paused
 from tests.support.job_rows import claim
-from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+)
 from tests.support.timed_workers import record_starts
 from tests.support.workers import expire_leases, status_counts
 
@@ -94,6 +100,27 @@ def test_job_created_during_an_empty_claim_is_run():
         poll.resume()
         eventually(lambda: not loop.call_args.args[0]._has_background_work())
         empty_claim.resume()
+    assert status_counts() == {"succeeded": 1}
+
+
+def test_waits_for_the_job_of_a_schedule_that_another_worker_is_firing(monkeypatch):
+    monkeypatch.setattr(scheduler, "_MAX_LOCK_BACKOFF_SECONDS", 60)
+    schedule = create_schedule(ago=INTERVAL + HALF_INTERVAL)
+    with (
+        paused(Scheduler, "_poll_schedules") as poll,
+        paused(firing, "_advance_schedule") as other_worker,
+        spy(firing, "create_due_jobs") as tries,
+        in_thread(run),
+    ):
+        poll.wait()
+        with in_thread(lambda: fire_schedule(schedule)):
+            other_worker.wait()
+            poll.resume()
+            # On SQLite, the worker's first try blocks.
+            eventually(
+                lambda: tries.call_count > (1 if connection.vendor == "sqlite" else 5)
+            )
+            other_worker.resume()
     assert status_counts() == {"succeeded": 1}
 
 

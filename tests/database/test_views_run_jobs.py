@@ -23,6 +23,7 @@ from django_leasequeue.worker import threads, timed, web
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.child.thread_pool import ThreadPool
+from django_leasequeue.worker.run.sessions import get_driver_connection
 from tests import tasks
 from tests.models import Effect
 from tests.support import documents
@@ -67,7 +68,7 @@ def process_is_left_as_it_was():
         yield
         eventually(has_no_new_threads)
     connection_created.disconnect(record)
-    assert not [name for name, wrapper in opened if wrapper.connection is not None]
+    assert not [name for name, wrapper in opened if get_driver_connection(wrapper)]
     assert get_process_state() == state and not exit_worker.called
 
 

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from typing import Any
 
@@ -15,7 +16,28 @@ from django_leasequeue.worker.run.connection_threads import (
     DatabaseThreadPool,
     EventLoopExecutor,
 )
+from django_leasequeue.worker.run.connections import close_thread_connections
 from django_leasequeue.worker.threads import create_essential_thread
+
+
+class _ConnectionClosingExecutor(ThreadPoolExecutor):
+    """An executor that closes its thread's database connections after each call."""
+
+    def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def call_and_close() -> Any:
+            try:
+                return call(*args, **kwargs)
+            finally:
+                close_thread_connections()
+
+        return super().submit(call_and_close)
+
+
+class _WebEventLoopExecutor(EventLoopExecutor, _ConnectionClosingExecutor):
+    """The default executor in a web process, which keeps no connections between calls.
+
+    An executor's threads have no exit hook, so their connections would outlive the worker.
+    """
 
 
 class CoroutinePool:
@@ -30,7 +52,11 @@ class CoroutinePool:
         capacity: int,
         run_job: Callable[[Run], Coroutine[Any, Any, None]],
         on_freed: Callable[[], None],
+        in_web_process: bool = False,
     ) -> None:
+        self._executor_class = (
+            _WebEventLoopExecutor if in_web_process else EventLoopExecutor
+        )
         self._run_job, self._on_capacity_freed = run_job, on_freed
         self._lock = threading.Lock()
         self.capacity = capacity
@@ -50,7 +76,7 @@ class CoroutinePool:
             self.free_capacity -= len(runs)
         if self._event_loop is None:
             self._event_loop = asyncio.new_event_loop()
-            self._event_loop.set_default_executor(EventLoopExecutor())
+            self._event_loop.set_default_executor(self._executor_class())
             self._event_loop_thread = create_essential_thread(
                 self._run_event_loop, name="leasequeue-async"
             )

@@ -118,6 +118,7 @@ class Executor:
             options.async_tasks,
             self._run_async_job_with_stall_watch,
             self._on_capacity_freed,
+            options.in_web_process,
         )
         # Whether jobs may be claimed before a thread is free to run them (prefetching).
         # --stop-after rules this out: it counts claimed jobs, and a prefetched job may
