@@ -1,6 +1,9 @@
 """The shop's products and orders, and the records that its tasks update."""
 
-from django.db import models
+from datetime import timedelta
+
+from django.db import models, transaction
+from django.db.models import F
 
 
 class Product(models.Model):
@@ -30,6 +33,60 @@ class Order(models.Model):
         return f"Order {self.pk}"
 
 
+class WholesaleOrder(models.Model):
+    """A large order, which the staff must approve. One job takes it through all statuses."""
+
+    class Status(models.TextChoices):
+        PLACED = "placed"
+        RESERVED = "reserved"
+        DECLINED = "declined"
+        EXPIRED = "expired"
+        SHIPPED = "shipped"
+        CLOSED = "closed"
+
+    email = models.EmailField()
+    product = models.ForeignKey(Product, models.PROTECT)
+    quantity = models.PositiveIntegerField()
+    return_period = models.DurationField(default=timedelta(days=14))
+    status = models.CharField(max_length=10, choices=Status, default=Status.PLACED)
+    approved = models.BooleanField(null=True)
+    decided_by = models.CharField(max_length=150, blank=True)
+    # SET_NULL lets the queue remove the finished job when its retention ends.
+    job = models.ForeignKey(
+        "leasequeue.Job", models.SET_NULL, null=True, related_name="+"
+    )
+
+    class Meta:
+        ordering = ["-pk"]
+
+    def __str__(self):
+        return f"Wholesale order {self.pk}"
+
+    def reserve(self):
+        self._change_status(self.Status.PLACED, self.Status.RESERVED, -self.quantity)
+
+    def decline(self):
+        self._change_status(self.Status.RESERVED, self.Status.DECLINED, self.quantity)
+
+    def expire(self):
+        self._change_status(self.Status.RESERVED, self.Status.EXPIRED, self.quantity)
+
+    def ship(self):
+        self._change_status(self.Status.RESERVED, self.Status.SHIPPED)
+
+    def close(self):
+        self._change_status(self.Status.SHIPPED, self.Status.CLOSED)
+
+    @transaction.atomic
+    def _change_status(self, old, new, stock_change=0):
+        # A step runs again if its worker dies before recording it. The filter on the old
+        # status keeps that run from changing the stock twice.
+        if WholesaleOrder.objects.filter(pk=self.pk, status=old).update(status=new):
+            Product.objects.filter(pk=self.product_id).update(
+                stock=F("stock") + stock_change
+            )
+
+
 class SalesReport(models.Model):
     # The number of runs that started, including failed ones.
     tries = models.PositiveIntegerField(default=0)
@@ -40,7 +97,7 @@ class SalesReport(models.Model):
 
 
 class Stocktake(models.Model):
-    """A count of the shelves. The row stores the progress, so that a new run can resume."""
+    """A count of the shelves."""
 
     shelves = models.PositiveIntegerField(default=12)
     counted = models.PositiveIntegerField(default=0)

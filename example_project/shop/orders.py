@@ -1,8 +1,10 @@
-"""Order placement and payment handling, which dispatch the shop's jobs."""
+"""Order placement, payments and approvals, which dispatch and signal the shop's jobs."""
 
 from django.db import transaction
 from shop.models import Order
-from shop.tasks import book_stock, send_receipt
+from shop.tasks import book_stock, fulfil_wholesale_order, send_receipt
+
+from django_leasequeue.exceptions import SignalRefused
 
 
 class CardDeclined(Exception):
@@ -23,3 +25,27 @@ def place_order(email, product, quantity, *, card):
 def payment_reported(order):
     """Handle a payment notification, which the provider may send more than once."""
     return send_receipt.dispatch(order.pk)
+
+
+@transaction.atomic
+def place_wholesale_order(order):
+    """Save a new wholesale order together with the job that fulfils it."""
+    order.save()
+    order.job = fulfil_wholesale_order.dispatch(order.pk).job
+    order.save(update_fields=["job"])
+
+
+@transaction.atomic
+def decide_wholesale_order(order, *, approved, by):
+    """Send a decision to the order's job and record it, in one transaction.
+
+    Return False if another decision came first, or if the job has stopped waiting.
+    """
+    try:
+        if order.job is None or not order.job.signal("approval", approved):
+            return False
+    except SignalRefused:
+        return False
+    order.approved, order.decided_by = approved, by
+    order.save(update_fields=["approved", "decided_by"])
+    return True

@@ -2,12 +2,14 @@
 
 import os
 import time
+from datetime import timedelta
 
 from django.db.models import Count, F, Sum
-from shop.models import Order, Product, SalesReport, Stocktake
+from shop.models import Order, Product, SalesReport, Stocktake, WholesaleOrder
 
 from django_leasequeue import Dedup, cron, task
 from django_leasequeue.backoff import Fixed
+from django_leasequeue.exceptions import SignalTimeout
 
 
 # Keep the dedup id until the job is removed, not just until it finishes. Otherwise a
@@ -33,6 +35,28 @@ def book_stock(order_id):
         stock=F("stock") - order.quantity
     )
     Order.objects.filter(pk=order_id).update(bookings=F("bookings") + 1)
+
+
+@task(queue="wholesale", takes_context=True, max_attempts=5)
+def fulfil_wholesale_order(context, order_id):
+    """Take an order from its placement to the end of its return period.
+
+    The job holds no thread while it waits or sleeps. Afterwards the task runs again from
+    its first line, and skips the steps that are done.
+    """
+    order = WholesaleOrder.objects.get(pk=order_id)
+    context.step("reserve", order.reserve)
+    try:
+        approved = context.wait_for("approval", timeout=timedelta(days=3))
+    except SignalTimeout:
+        context.step("expire", order.expire)
+        return
+    if not approved:
+        context.step("decline", order.decline)
+        return
+    context.step("ship", order.ship)
+    context.sleep("return period", order.return_period)
+    context.step("close", order.close)
 
 
 @task(priority=50, takes_context=True, max_attempts=3, backoff=Fixed(0.1))
@@ -64,12 +88,17 @@ def take_stock(context, stocktake_id):
     stocktake.tries += 1
     stocktake.pid = os.getpid()
     stocktake.save(update_fields=["tries", "pid"])
-    while stocktake.counted < stocktake.shelves:
-        context.check()
-        if stocktake.counted == stocktake.blocked_after:
-            time.sleep(0.05)
-            stocktake.refresh_from_db()
-        else:
-            stocktake.counted += 1
-            stocktake.save(update_fields=["counted"])
+    shelves = range(1, stocktake.shelves + 1)
+    # A crash repeats one batch at most, which here is one shelf.
+    for shelf in context.each("shelves", shelves, batch_size=1):
+        count_shelf(stocktake, shelf)
     return stocktake.counted
+
+
+def count_shelf(stocktake, shelf):
+    """Record the shelf as counted, once the demo no longer blocks it."""
+    while stocktake.blocked_after == shelf - 1:
+        time.sleep(0.05)
+        stocktake.refresh_from_db()
+    stocktake.counted = shelf
+    stocktake.save(update_fields=["counted"])

@@ -21,12 +21,12 @@ pytestmark = pytest.mark.skipif(
 )
 MANAGE = ROOT / "example_project" / "manage.py"
 EXPECTED_COUNTS = {
-    "dispatched": 362,
+    "dispatched": 363,
     "skipped": 240,
-    "run": 125,
+    "run": 126,
     "retried": 2,
     "recovered": 1,
-    "succeeded": 122,
+    "succeeded": 123,
     "failed": 0,
 }
 
@@ -83,8 +83,17 @@ def test_demo_prints_expected_counts(shop_environment):
     folder = str(Path(shop_environment["SHOP_DATABASE"]).parent)
     for line in result.stdout.splitlines():
         assert len(line) <= 80 or folder in line or sys.executable in line, line
+    assert_life_of_wholesale_order_is_printed(result.stdout)
     assert_printed_admin_login_works(shop_environment, result.stdout)
     assert_wrong_counts_exit_with_error(shop_environment)
+
+
+def assert_life_of_wholesale_order_is_printed(output):
+    why, timeline = output.split("job.why():")[1].split("job.timeline()")
+    assert "waiting for the signal “approval”" in why
+    # The wait begins, and the signal is sent and received. The sleep begins and ends.
+    expected = ["reserve", *3 * ["approval"], "ship", *2 * ["return period"], "close"]
+    assert re.findall("“(.+?)”", timeline) == expected
 
 
 def assert_printed_admin_login_works(shop, output):
@@ -95,7 +104,7 @@ def assert_printed_admin_login_works(shop, output):
 from django.test import Client
 client = Client(SERVER_NAME="127.0.0.1")
 assert client.login(username="admin", password={password[1]!r})
-for page in ("", "leasequeue/job/", "shop/order/", "shop/stocktake/"):
+for page in ("", "leasequeue/job/", "shop/order/", "shop/wholesaleorder/1/change/", "shop/stocktake/"):
     assert client.get(f"/admin/{{page}}").status_code == 200, page
 """
     # Run the printed runserver command with `shell` in place of `runserver`.

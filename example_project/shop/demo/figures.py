@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from django.db.models import F, Sum
-from shop.models import Order, Product, SalesReport, Stocktake
+from shop.models import Order, Product, SalesReport, Stocktake, WholesaleOrder
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
@@ -11,8 +11,9 @@ from django_leasequeue.states import Status
 ORDERS = 60
 # How many times the payment provider reports each order's payment.
 PAYMENT_REPORTS = 4
-# Each order has a booking job and a receipt job; the sales report and the stocktake add two.
-JOBS = 2 * ORDERS + 2
+# Each order has a booking job and a receipt job. The sales report, the stocktake and the
+# wholesale order add three.
+JOBS = 2 * ORDERS + 3
 SKIPPED = ORDERS * PAYMENT_REPORTS
 
 
@@ -27,7 +28,10 @@ def collect_figures():
     """Return the actual and expected counts, computed from the job table."""
     jobs = Job.objects.all()
     created, skipped = jobs.count(), total(jobs, "suppressed")
-    attempts, recovered = total(jobs, "attempts"), total(jobs, "recoveries")
+    attempts = total(jobs, "attempts")
+    # The column `recoveries` won't do, because a loop's progress resets it.
+    stocktake_events = jobs.get(queue="stocktake").timeline()
+    recovered = sum(event.kind == "worker_lost" for event in stocktake_events)
     succeeded = jobs.filter(status=Status.SUCCEEDED)
     return [
         Figure(
@@ -43,7 +47,12 @@ def collect_figures():
             "of these: the order had its receipt's job already",
         ),
         # `attempts` counts only runs that ended, so add one run for each recovery.
-        Figure("run", attempts + recovered, JOBS + 2 + 1, "calls of a task"),
+        Figure(
+            "run",
+            attempts + recovered,
+            JOBS + 2 + 1,
+            "calls of a task, except those that ended in a wait or sleep",
+        ),
         Figure(
             "retried",
             total(jobs.filter(attempts__gt=1), F("attempts") - 1),
@@ -66,7 +75,11 @@ def find_inconsistencies(stock):
 
     `stock` is the total number of items in stock before the first order.
     """
+    wholesale = WholesaleOrder.objects.get()
+    if wholesale.status != WholesaleOrder.Status.CLOSED:
+        yield f"the wholesale order is {wholesale.status}, not closed"
     sold = Order.objects.aggregate(pieces=Sum("quantity"))["pieces"]
+    sold += wholesale.quantity
     remaining = Product.objects.aggregate(pieces=Sum("stock"))["pieces"]
     if remaining != stock - sold:
         yield f"{remaining} pieces are in stock, not {stock - sold}"

@@ -4,7 +4,9 @@ import os
 import secrets
 import signal
 import sys
+import textwrap
 import time
+from datetime import timedelta
 from pathlib import Path
 
 from django.conf import settings
@@ -19,8 +21,14 @@ from shop.demo.figures import (
     find_inconsistencies,
 )
 from shop.demo.processes import exit_on_signals, wait_for, worker
-from shop.models import Order, Product, SalesReport, Stocktake
-from shop.orders import CardDeclined, payment_reported, place_order
+from shop.models import Order, Product, SalesReport, Stocktake, WholesaleOrder
+from shop.orders import (
+    CardDeclined,
+    decide_wholesale_order,
+    payment_reported,
+    place_order,
+    place_wholesale_order,
+)
 from shop.tasks import build_report, take_stock
 
 from django_leasequeue.models import Job
@@ -40,6 +48,7 @@ class Command(BaseCommand):
             self.create_database()
             self.take_orders()
             self.kill_worker_during_job()
+            self.follow_wholesale_order()
             self.run_remaining_jobs()
         self.print_summary(time.monotonic() - started)
         self.print_admin_login()
@@ -113,20 +122,45 @@ class Command(BaseCommand):
             seconds = time.monotonic() - killed_at
             stocktake.blocked_after = None
             stocktake.save(update_fields=["blocked_after"])
-
-            def finished():
-                job.refresh_from_db()
-                return job.is_final
-
-            running.wait_for(finished, "the job is finished")
+            running.wait_for(lambda: is_finished(job), "the job is finished")
             self.write_line(
                 f"Process {stocktake.pid} took it up {seconds:.1f} s later and counted the "
                 "rest."
             )
             running.stop()
 
+    def follow_wholesale_order(self):
+        self.write_heading(
+            "4", "One job for an order's whole life: steps, an approval, a sleep"
+        )
+        order = WholesaleOrder(
+            email="cafe@example.com",
+            product=Product.objects.get(name="Cup"),
+            quantity=200,
+            return_period=timedelta(seconds=1),
+        )
+        place_wholesale_order(order)
+        job = order.job
+        with worker("--queues", "wholesale", log=self.log) as running:
+            self.write_line(f"$ manage.py {running.command}")
+            causes = running.wait_for(
+                lambda: [cause for cause in job.why() if cause.kind == "awaits_signal"],
+                "the job waits for the approval",
+            )
+            self.write_wrapped("job.why(): ", causes[0])
+            decide_wholesale_order(order, approved=True, by="admin")
+            self.write_line(
+                "The order is approved. Its return period is one second, not 14 days."
+            )
+            running.wait_for(lambda: is_finished(job), "the order is closed")
+            running.stop()
+        self.write_line("job.timeline(), without the claims:")
+        for event in job.timeline():
+            if event.kind not in ("claimed", "more_claims", "due"):
+                self.write_wrapped(f"  {event.at:%H:%M:%S}  ", event)
+
     def run_remaining_jobs(self):
-        self.write_heading("4", "Everything else is run")
+        self.write_heading("5", "Everything else is run")
         build_report.dispatch(SalesReport.objects.create().pk)
         self.write_line(
             f"{Job.objects.due().count()} jobs are due: bookings, receipts, and a report "
@@ -139,7 +173,7 @@ class Command(BaseCommand):
                 running.wait_for_exit()
 
     def print_summary(self, seconds):
-        self.write_heading("5", "What happened")
+        self.write_heading("6", "What happened")
         results = collect_figures()
         for figure in results:
             style = self.style.SUCCESS
@@ -161,7 +195,7 @@ class Command(BaseCommand):
         password = secrets.token_urlsafe(9)
         get_user_model().objects.create_superuser("admin", password=password)
         manage = f"{display_path(sys.executable)} {display_path(settings.BASE_DIR / 'manage.py')}"
-        self.write_heading("6", "Look at the jobs in the admin")
+        self.write_heading("7", "Look at the jobs in the admin")
         self.write_line(f"$ {manage} runserver")
         self.write_line(f"http://127.0.0.1:8000/admin/ as admin, password {password}")
         self.write_line(f"The workers' log is in {display_path(self.log)}.")
@@ -172,6 +206,16 @@ class Command(BaseCommand):
     def write_line(self, text):
         self.stdout.write(f"   {text}")
         self.stdout.flush()
+
+    def write_wrapped(self, label, sentence):
+        indent = " " * len(label)
+        for line in textwrap.wrap(f"{label}{sentence}", 76, subsequent_indent=indent):
+            self.write_line(line)
+
+
+def is_finished(job):
+    job.refresh_from_db()
+    return job.is_final
 
 
 def display_path(path):
