@@ -29,6 +29,7 @@ from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import dispatch, duplicates
 from django_leasequeue.jobs.queues import truncate_for_column
 from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
+from django_leasequeue.shares import share_from_json
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
@@ -72,6 +73,7 @@ _VALID_JOB_OPTIONS = (
     "dedup",
     "concurrency",
     "rate",
+    "share",
 )
 
 
@@ -507,6 +509,7 @@ def prepare_scheduled_job(
         Concurrency, options.get("concurrency")
     )
     options["rate"] = limit_option_from_json(Rate, options.get("rate"))
+    options["share"] = share_from_json(options.get("share"))
     task = registry.get(schedule.task)
     task.bind(args, kwargs)
     if dedup is None:
