@@ -104,7 +104,8 @@ def assert_printed_admin_login_works(shop, output):
 from django.test import Client
 client = Client(SERVER_NAME="127.0.0.1")
 assert client.login(username="admin", password={password[1]!r})
-for page in ("", "leasequeue/job/", "shop/order/", "shop/wholesaleorder/1/change/", "shop/stocktake/"):
+shop_pages = ["shop/order/", "shop/wholesaleorder/1/change/", "shop/stocktake/"]
+for page in ("", "leasequeue/job/", *shop_pages):
     assert client.get(f"/admin/{{page}}").status_code == 200, page
 """
     # Run the printed runserver command with `shell` in place of `runserver`.
