@@ -196,7 +196,7 @@ def test_worker_list_query_count_is_constant(admin_client):
     for number in range(20):
         make_worker(name=f"host:{number}:x")
     many = page_queries(admin_client, WORKERS)
-    assert len(many) == len(few) == 4
+    assert len(many) == len(few) == 5
     assert not [sql for sql in many if re.search(r"\btasks\b", sql)]
 
 
@@ -270,11 +270,11 @@ def test_no_form_loads_related_table(admin_client):
             assert not [
                 field for field in fields if isinstance(field, ModelChoiceField)
             ]
-            # Only the schedule form has select widgets, each with a few fixed choices.
-            # Its task suggestions come from the code and aren't counted, as they have
+            # Only the schedule and pause forms have selects, each with a few fixed choices.
+            # The task suggestions come from the code and aren't counted, as they have
             # no closing tag.
             options = response.content.decode().count("</option>")
-            assert options == 0 or (model is Schedule and options < 15)
+            assert options == 0 or (model in (Schedule, Queue) and options < 15)
     pages = [
         *(
             f"{JOBS}{job.pk}/change/",

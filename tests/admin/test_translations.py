@@ -22,6 +22,7 @@ from tests.support.scheduling import create_schedule
 # time zones, and technical values such as "Id", raw column values and JSON literals.
 UNTRANSLATABLE_PATTERN = re.compile(
     r"\bdata\w*|\btests(\.\w+)+|\badmin\b|^add$|\b(UTC|NST|NDT|Id|null|true|false)\b"
+    r'|"(done|total|key)":'
     r"|America/St_Johns|\bfinished\b|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 )
 # Django itself doesn't mark these strings for translation.

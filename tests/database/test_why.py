@@ -295,6 +295,7 @@ def test_queue_paused(worker):
     cause = get_only_cause(job, CauseKind.QUEUE_PAUSED)
     paused_at = Queue.objects.get().paused_at
     assert cause.data == {
+        "until": None,
         "queue": "default",
         "at": paused_at,
         "by": "ann",

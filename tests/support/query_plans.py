@@ -80,11 +80,17 @@ def _fetch_dicts(connection, sql, params=None):
         return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
 
 
+def _get_job_table_names(statement):
+    """Return the job table's names in a plan. Django calls a subquery's table U0."""
+    aliased = set(re.findall(r'(\w+)["`] ["`]?U0\b', statement.sql))
+    return [JOB_TABLE] if aliased == {"leasequeue_step"} else [JOB_TABLE, "U0"]
+
+
 def _explain_sqlite(connection, statement, params):
     for row in _fetch_dicts(connection, f"EXPLAIN QUERY PLAN {statement.sql}", params):
         statement.plan += f"{row['detail']}\n"
         step = _SQLITE_STEP.match(row["detail"])
-        if step and step[2] in (JOB_TABLE, "U0"):
+        if step and step[2] in _get_job_table_names(statement):
             access_path = (step[3] or "").replace(
                 "INTEGER PRIMARY KEY", f"INDEX {PRIMARY_KEY_INDEX}"
             )
@@ -154,7 +160,7 @@ def _explain_mysql(connection, statement, params):
         connection, f"EXPLAIN {format_clause}{statement.sql}", params
     ):
         statement.plan += f"{row}\n"
-        if row["table"] in (JOB_TABLE, "U0"):
+        if row["table"] in _get_job_table_names(statement):
             key = row["key"]
             statement.indexes.update(
                 {PRIMARY_KEY_INDEX if key == "PRIMARY" else key} - {None}
