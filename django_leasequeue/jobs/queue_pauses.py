@@ -139,7 +139,7 @@ def clear_ended_pauses(jobs: QuerySet[Job]) -> None:
     Locked rows are skipped, so that a claim never waits for a caller of pause().
     """
     model: type[Queue] = db.get_model_from_same_app(jobs.model, "Queue")
-    rows = QuerySet(model, using=jobs.db)
+    rows: QuerySet[Queue] = QuerySet(model, using=jobs.db)
     with db.write_transaction(jobs):
         ended = rows.filter(_HAS_ENDED).values_list("name", flat=True)
         names = db.lock_available_rows(ended)
