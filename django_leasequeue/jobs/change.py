@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
+from django.db.models.functions import Least
 
 from django_leasequeue import db, routing, typed_json
 from django_leasequeue.clock import Duration
@@ -232,7 +233,7 @@ class ChangeRequest:
             # With a zero delay, a job that is already due keeps its position in the queue.
             new["run_at"] = due if self._new_delay else min(due, job.run_at)
         if new.get("run_at") == get_due_time(job):
-            del new["run_at"]
+            new["run_at"] = job.run_at
         self._check_due_before_expiry(job)
         limits = get_job_limits(job)
         if self.changes_arguments:
@@ -243,11 +244,16 @@ class ChangeRequest:
         if limits != get_job_limits(job):
             new |= limits_to_column_values(limits)
         # Compare by repr(), because True == 1 although they are different arguments.
-        return {
+        changed = {
             name: value
             for name, value in new.items()
             if repr(value) != repr(getattr(job, name))
         }
+        # New arguments end a sleep, so a request to keep the due time must be passed on.
+        has_new_arguments = changed.keys() & _ARGUMENT_COLUMNS
+        if job.claims and has_new_arguments and new.get("run_at", job.now) > job.now:
+            changed["run_at"] = new["run_at"]
+        return changed
 
     def _build_argument_columns(self, job: _PendingJobRow) -> dict[str, Any]:
         """Return the columns for the new arguments, and the matching dedup id and share.
@@ -552,7 +558,7 @@ def _write_changes(
             columns |= row_updates.build_attempt_reset_columns()
             if with_steps[job.pk]:
                 # The job's due time was that of a sleep or wait, which is discarded too.
-                columns.setdefault("run_at", db.DatabaseNow())
+                columns.setdefault("run_at", Least(DUE_AT, DATABASE_NOW))
         if {"queue", "priority", "share"} & new.keys():
             # A turn belongs to the old lane and share.
             columns.setdefault("run_at", DUE_AT)
