@@ -125,7 +125,15 @@ from django_leasequeue.db.schema import (
     set_storage_parameters_sql,
 )
 from django_leasequeue.db.settles import first_follower_expression, mark_jobs_succeeded
-from django_leasequeue.db.shares import index_shares_sql, unindex_shares_sql
+from django_leasequeue.db.shares import (
+    EARLIEST_DUE_TIME,
+    RangeRequest,
+    SharedJobRow,
+    ShareRange,
+    ShareStatements,
+    index_shares_sql,
+    unindex_shares_sql,
+)
 from django_leasequeue.db.snapshot_holders import (
     SnapshotHolder,
     estimate_lease_index_entries,

@@ -38,6 +38,8 @@ _IS_TIMED_PAUSE_SQL = (
 IS_FIRST_START_SQL = (
     "started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)"
 )
+# The time at which a job is or was really due. See shares/due_times.py.
+DUE_AT_SQL = "CASE WHEN turn_at = run_at THEN run_at_before_turn ELSE run_at END"
 # SQL assignment that marks a job as no longer waiting for a concurrency or rate limit.
 UNBLOCK_JOB_SQL = (
     f"blocked = CASE WHEN limits IS NULL THEN {Blocked.NO} "
@@ -76,7 +78,8 @@ def claimed_job_columns_sql(
         CASE WHEN nonce IS NULL THEN {timestamp_sql("created_at")} END,
         id, queue, task, args, kwargs,
         meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key,
-        redelivered, {group_sql}, schedule, {timestamp_sql("tick")}
+        redelivered, {group_sql}, schedule, {timestamp_sql("tick")},
+        share, {timestamp_sql("turn_at")}, {timestamp_sql("run_at_before_turn")}
     """
 
 

@@ -183,6 +183,9 @@ class ClaimedJobRow(NamedTuple):
     group: str | None
     schedule: str | None
     tick: RawTimestamp | None
+    share: str | None
+    turn_at: RawTimestamp | None
+    run_at_before_turn: RawTimestamp | None
     claims: int
     claimed_at: datetime
 

@@ -15,6 +15,7 @@ from uuid import UUID
 
 from django_leasequeue import clock, db, typed_json
 from django_leasequeue.fields import decode_json_column
+from django_leasequeue.shares.due_times import get_due_time
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ class ClaimedJob:
     status_before_delete: Status | None = None
     group: str | None = None
     priority: int = 0
+    has_share: bool = False
     # The schedule that created the job, and the time that it was created for, in UTC.
     schedule: str | None = None
     tick: datetime | None = None
@@ -88,7 +90,7 @@ class ClaimedJob:
     unsaved_progress: str | None = None
     # The value of Job.limits, which is None unless the job has a rate or several concurrency keys.
     limits: object = None
-    # When the job became ready to run: the later of `run_at` and `unblocked_at`. This
+    # When the job became ready to run: the later of its due time and `unblocked_at`. This
     # field and `trace_context` hold the database driver's raw values.
     due_at: db.RawTimestamp | None = None
     trace_context: str | None = None
@@ -121,6 +123,7 @@ class ClaimedJob:
         sent_at: float,
     ) -> ClaimedJob:
         """Build a ClaimedJob from a row returned by a claim that was sent at `sent_at`."""
+        due_at: db.RawTimestamp = get_due_time(row)
         return cls(
             id=row.id,
             queue=row.queue,
@@ -145,9 +148,10 @@ class ClaimedJob:
             timeout=row.timeout,
             start_deadline=None if row.expires_in is None else sent_at + row.expires_in,
             limits=None if row.limits is None else decode_json_column(row.limits),
-            due_at=row.run_at
+            due_at=due_at
             if row.unblocked_at is None
-            else max(row.run_at, row.unblocked_at),
+            else max(due_at, row.unblocked_at),
+            has_share=row.share is not None,
             # A job with a concurrency key or limits has more probably waited for those.
             may_have_followers=row.unblocked_at is not None
             and row.concurrency_key is None

@@ -26,6 +26,7 @@ from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.failure_counts import read_failures
 from django_leasequeue.monitoring.trends import Failures
 from django_leasequeue.schedules import firing
+from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 from django_leasequeue.validation import as_name_tuple
@@ -469,8 +470,8 @@ def _iter_longest_wait_times(
     if not lanes:
         return
     now = db.database_now(rows.db)
-    unblocked = When(unblocked_at__gt=F("run_at"), then=F("unblocked_at"))
-    ready_since = Case(unblocked, default=F("run_at"))
+    unblocked = When(unblocked_at__gt=DUE_AT, then=F("unblocked_at"))
+    ready_since = Case(unblocked, default=DUE_AT)
     jobs_per_lane = max(2, MAX_JOB_COUNT // max(10, len(lanes)))
     for limited, index in _PENDING_JOB_INDEX_NAMES.items():
         matching_lanes = [lane for lane in lanes if lane.limited == limited]

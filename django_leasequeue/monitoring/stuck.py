@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
+from django.db.models.lookups import LessThanOrEqual
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
@@ -21,6 +22,7 @@ from django_leasequeue.concurrency import Limit, get_job_limits, slots, waiting_
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.jobs.queue_pauses import was_paused_after
 from django_leasequeue.models import Job, Queue, Worker
+from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
@@ -141,7 +143,10 @@ def _sample_ids_per_key(
 def _pending_and_due_condition(at: datetime) -> Q:
     """Return a Q object for pending jobs that were due at the given time and haven't expired."""
     has_expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
-    return Q(status=Status.PENDING, run_at__lte=at) & ~has_expired
+    return (
+        Q(LessThanOrEqual(DUE_AT, at), status=Status.PENDING, run_at__lte=at)
+        & ~has_expired
+    )
 
 
 def _get_jobs_blocked_since(

@@ -9,7 +9,8 @@ This module defines the option. The other modules are:
 - due_times.py tells when a job with a turn was really due.
 - backlog.py reads the first due jobs of each share.
 - turns.py computes their turns.
-- sweep.py decides which lanes need turns, and stores them.
+- moves.py stores the turns.
+- sweep.py decides which lanes need how many turns, and calls these three.
 """
 
 from dataclasses import dataclass

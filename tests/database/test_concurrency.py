@@ -525,6 +525,7 @@ def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
                 for lane in get_lanes(rows, queues)
             ],
             None,
+            None,
         ),
     )
     late, plain = create_keyed_job(), JobFactory()

@@ -20,7 +20,7 @@ from django_leasequeue.worker.context import JobContext
 TASK_MODULE = "django_leasequeue.contrib.celery.tasks"
 # The options of @task that a Celery task can set in its attribute `leasequeue`.
 TASK_OPTIONS = frozenset(
-    {"dedup", "concurrency", "rate", "redact", "retention", "manual"}
+    {"dedup", "concurrency", "rate", "share", "redact", "retention", "manual"}
 )
 _ARGUMENT_OPTIONS = TASK_OPTIONS - {"retention", "manual"}
 # A task that retries more often than this continues in a new job.

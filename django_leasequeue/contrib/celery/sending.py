@@ -12,7 +12,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from django_leasequeue import Concurrency, Rate
+from django_leasequeue import Concurrency, Rate, Share
 from django_leasequeue.contrib.celery import control, registration, task_states
 from django_leasequeue.contrib.celery.conf import get_app, to_job_priority
 from django_leasequeue.contrib.celery.database import (
@@ -33,9 +33,13 @@ from django_leasequeue.extensions import get_setting
 from django_leasequeue.managers import Dispatch
 
 # The options of a job that apply_async(leasequeue={...}) can set.
-SEND_OPTIONS = frozenset({"dedup", "concurrency", "rate"})
+SEND_OPTIONS = frozenset({"dedup", "concurrency", "rate", "share"})
 # The options that also apply to a retry, and the message's property that stores them.
-_LIMIT_CLASSES: dict[str, Any] = {"concurrency": Concurrency, "rate": Rate}
+_LIMIT_CLASSES: dict[str, Any] = {
+    "concurrency": Concurrency,
+    "rate": Rate,
+    "share": Share,
+}
 _LIMITS_PROPERTY = "leasequeue_limits"
 # The headers that may differ between two attempts of one job.
 _PER_ATTEMPT_HEADERS = frozenset(
@@ -153,7 +157,7 @@ def _get_dispatch_options(message: TaskMessage) -> dict[str, Any]:
 
 
 def _store_limits(message: TaskMessage, options: dict[str, Any]) -> None:
-    """Keep the concurrency keys and rates of a send, for a retry that needs a new job."""
+    """Keep the concurrency keys, rates and share of a send, for a retry that needs a new job."""
     limits = {
         name: [
             asdict(item) if isinstance(item, cls) else item
@@ -169,13 +173,16 @@ def _store_limits(message: TaskMessage, options: dict[str, Any]) -> None:
 
 def _load_limits(message: TaskMessage) -> dict[str, Any]:
     limits = json.loads(message.properties.get(_LIMITS_PROPERTY, "{}"))
-    return {
+    options: dict[str, Any] = {
         name: [
             _LIMIT_CLASSES[name](**item) if isinstance(item, dict) else item
             for item in items
         ]
         for name, items in limits.items()
     }
+    if "share" in options:
+        options["share"] = next(iter(options["share"]), None)
+    return options
 
 
 def _get_time(message: TaskMessage, header: str) -> datetime | None:

@@ -25,6 +25,7 @@ from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import create_idle_sleep
 from django_leasequeue.worker.child.pruner import Pruner, TimedPruner
 from django_leasequeue.worker.child.runs import HeldRuns
+from django_leasequeue.worker.child.share_sweeper import ShareSweeper
 from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.child.usage_reporter import UsageReporter
 from django_leasequeue.worker.database_outage import DatabaseReachability
@@ -118,6 +119,7 @@ class WorkerLoop:
             if not options.drain:
                 self._background_threads.append(Scheduler(options.database))
         self._dependency_checker = DependencyChecker(options.database)
+        self._share_sweeper = ShareSweeper(options, worker)
 
     @property
     def has_interrupted_a_task(self) -> bool:
@@ -197,6 +199,7 @@ class WorkerLoop:
                 )
             self._log_stop_reason()
             self._claimer.close()
+            self._share_sweeper.close()
             self._wait_for_running_jobs()
             stall_watch.extra_timeout_seconds = _MAX_SHUTDOWN_CLEANUP_SECONDS
             unfinished = self._executor.abandon_running_jobs(
@@ -235,6 +238,7 @@ class WorkerLoop:
         """Claim once, then start the claimed jobs or sleep until there may be new ones."""
         self._check_held_jobs()
         self._executor.queue_callbacks_for_killed_runs()
+        self._share_sweeper.sweep_if_due(is_busy=bool(self._held_runs))
         limit = self._executor.get_max_jobs_to_claim()
         for remaining in (self._jobs_until_stop, self._jobs_until_process_restart):
             limit = limit if remaining is None else min(limit, remaining)
@@ -245,7 +249,8 @@ class WorkerLoop:
             return
         if limit < 1 or solo is None:
             self._idle_sleep.record_unavailable()
-            self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
+            sweep_in = self._share_sweeper.seconds_until_sweep
+            self._wakeup.sleep(min(_HELD_JOB_CHECK_INTERVAL_SECONDS, sweep_in))
             return
         # Note whether jobs are running before the claim, not after it. A job that
         # finishes just after an empty claim may make another job due, and the worker
@@ -258,6 +263,7 @@ class WorkerLoop:
         if claim is None:
             self._idle_sleep.record_unavailable()
             return
+        self._share_sweeper.record_claim(claim)
         self._isolation_policy.record_claim_result(solo, claim)
         if self._isolation_policy.needs_isolated_child_process(claim):
             self._supervisor_link.report_isolated_jobs_due()
@@ -313,6 +319,7 @@ class WorkerLoop:
             self._idle_sleep.poll_interval,
         )
         max_sleep = _HELD_JOB_CHECK_INTERVAL_SECONDS if self._held_runs else inf
+        max_sleep = min(max_sleep, self._share_sweeper.seconds_until_sweep)
         self._idle_sleep.sleep(
             min(pause, max_sleep, max(self._dependency_checker.seconds_until_check, 0))
         )
