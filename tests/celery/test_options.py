@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_leasequeue import Concurrency, Rate
+from django_leasequeue import Concurrency, Rate, Share
 from django_leasequeue.contrib.celery import registration
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import tracing
@@ -313,3 +313,15 @@ def test_task_has_its_own_name_in_traces(settings, monkeypatch):
         span.attributes["leasequeue.task"] for span in exporter.get_finished_spans()
     ]
     assert set(names) == {add.name, echo.name}
+
+
+def test_share_of_a_task_and_of_a_send_applies_to_retries(celery_task):
+    @celery_task(bind=True, leasequeue={"share": "tenant:{tenant}"})
+    def fetch(self, tenant, page):
+        return page if page == 2 else self.retry(args=[tenant, 2])
+
+    fetch.delay(7, 1)
+    fetch.apply_async((8, 1), leasequeue={"share": Share("gold", weight=3)})
+    run_all()
+    shares = sorted(Job.objects.values_list("share", "share_weight"))
+    assert shares == [("gold", 3)] * 2 + [("tenant:7", 1)] * 2

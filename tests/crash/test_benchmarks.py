@@ -208,3 +208,19 @@ def test_dedup_storm_benchmark():
     assert cells[:3] == [settings.DATABASE, "removed", "alone"]
     assert int(cells[4]) >= 10
     assert int(cells[5]) >= 1
+
+
+@pytest.mark.slow
+def test_shares_benchmark():
+    result = run_benchmark(
+        "shares", "--db", settings.DATABASE, "--n=120", "--tenants=30"
+    )
+    assert re.findall(r"^\| (\d+) \|", result.stdout, re.M) == [
+        "1",
+        "12",
+        "1",
+        "3",
+        "10",
+        "1",
+        "30",
+    ]

@@ -20,6 +20,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
+from tests.support.shares import count_turns, sweep
 from tests.support.tasks import django_tasks as tasks
 from tests.support.tasks_framework import (
     DECORATOR_TAKES_OPTIONS,
@@ -421,3 +422,11 @@ def test_after_accepts_task_results(module):
     lenient.refresh()
     assert lenient.return_value == [1, None]
     assert f"job {after[1].pk}, which has failed" in strict.errors[-1].traceback
+
+
+@pytest.mark.django_db(transaction=True)
+def test_share_of_an_enqueue_and_its_due_time():
+    results = [tasks.take_all.using(share=key).enqueue(1, 2) for key in "ab"]
+    sweep()
+    assert count_turns() == 2
+    assert default_task_backend.get_result(results[1].id).task.run_after is None

@@ -1,0 +1,91 @@
+"""When a worker's process sweeps, and which one does."""
+
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from django_leasequeue import db
+from django_leasequeue.jobs.claim import ClaimResult
+from django_leasequeue.models import Duty
+from django_leasequeue.tasks import registry
+from django_leasequeue.worker.child import share_sweeper
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import (
+    capture_statements,
+    claim,
+    deadlock_error,
+    temporary_task,
+)
+from tests.support.shares import count_turns, flood
+from tests.support.workers import options
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = SimpleNamespace(time=0.0, now=lambda: clock.time)
+    monkeypatch.setattr(share_sweeper, "clock", clock)
+    monkeypatch.setattr(share_sweeper, "_MIN_WAIT_SECONDS", 0)
+    monkeypatch.setattr(share_sweeper, "_LEASE_SECONDS", 3600)
+    monkeypatch.setattr(registry, "_tasks_by_name", {add.options.name: add.options})
+    return clock
+
+
+def declared(): ...
+
+
+def create_sweeper(task_queue="default"):
+    with temporary_task(declared, share="key", queue=task_queue):
+        return share_sweeper.ShareSweeper(options(queues="default"), "worker")
+
+
+def test_worker_sends_nothing_until_its_queues_have_shares():
+    sweeper = create_sweeper(task_queue="other")
+    flood("-"), flood("a", 2), flood("b")
+    sweeper.record_claim(ClaimResult(claim(1), 0))
+    with capture_statements() as statements:
+        sweeper.sweep_if_due(is_busy=True)
+        sweeper.close()
+    assert not statements
+    sweeper.record_claim(ClaimResult(claim(1), 0))
+    sweeper.sweep_if_due(is_busy=True)
+    assert count_turns() == 2
+
+
+def test_idle_worker_stops_sweeping(clock):
+    sweeper = create_sweeper()
+    flood("a", delay=3600)
+    for _ in range(2):
+        sweeper.sweep_if_due(is_busy=False)
+        clock.time += 1
+    assert (sweeper.seconds_until_sweep, Duty.objects.get().holder) == (inf, "")
+
+
+@pytest.mark.parametrize("end", ["exit", "death"])
+def test_one_process_sweeps_until_it_ends(clock, end):
+    first, second = create_sweeper(), create_sweeper()
+    first.sweep_if_due(is_busy=True)
+    flood("a"), flood("b")
+    second.sweep_if_due(is_busy=True)
+    assert count_turns() == 0
+    if end == "exit":
+        first.close()
+    else:
+        Duty.objects.update(held_until=db.DatabaseNow(-1))
+    clock.time += 1
+    second.sweep_if_due(is_busy=True)
+    assert count_turns() == 2
+
+
+def test_failed_sweep_is_repeated(clock):
+    sweeper = create_sweeper()
+    flood("a"), flood("b")
+    with failing_statements(deadlock_error(), match="CASE id WHEN"):
+        sweeper.sweep_if_due(is_busy=False)
+    assert count_turns() == 0
+    clock.time += 1
+    sweeper.sweep_if_due(is_busy=False)
+    assert count_turns() == 2
