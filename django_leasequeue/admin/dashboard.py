@@ -31,7 +31,7 @@ from django_leasequeue.admin.base import (
     user_has_perm,
 )
 from django_leasequeue.admin.charts import ChartSpec, build_chart_context
-from django_leasequeue.admin.queue_rows import build_queue_row
+from django_leasequeue.admin.queue_rows import build_queue_rows
 from django_leasequeue.admin.queues import get_posted_duration, render_pause_reason_page
 from django_leasequeue.admin.workers import WORKER_STATE_LABELS, render_served_queues
 from django_leasequeue.models import Job, Queue, Schedule, Worker
@@ -234,7 +234,7 @@ def get_overview_context(
         ],
         "counted_until": snapshot.history.until
         and format_local_time(snapshot.history.until),
-        "queues": [build_queue_row(item, urls) for item in figures.queues],
+        "queues": build_queue_rows(figures.queues, figures.database, urls),
         "more_queues": figures.more_queues,
         "workers": workers[:MAX_SHOWN_WORKERS],
         "more_workers": max(0, len(workers) - MAX_SHOWN_WORKERS) + figures.more_workers,

@@ -9,6 +9,7 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder
+from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring import MAX_JOB_COUNT, QueueFigures
 from django_leasequeue.monitoring.current import (
@@ -49,14 +50,27 @@ def read_queue_figures(
     ]
 
 
-def build_queue_row(queue: QueueFigures, urls: AdminUrlBuilder) -> dict[str, Any]:
-    """Return the queue's formatted figures, and the URLs of the lists behind them."""
+def build_queue_rows(
+    queues: Collection[QueueFigures], using: str, urls: AdminUrlBuilder
+) -> list[dict[str, Any]]:
+    """Return each queue's formatted figures, and the URLs of the lists behind them."""
+    timed = [] if all(queue.workers for queue in queues) else get_timed_workers(using)
+    on_time = [worker for worker in timed if not worker.is_overdue]
+    return [
+        _build_queue_row(queue, urls, any(w.takes(queue.name) for w in on_time))
+        for queue in queues
+    ]
+
+
+def _build_queue_row(
+    queue: QueueFigures, urls: AdminUrlBuilder, has_timed_worker: bool
+) -> dict[str, Any]:
     query = {"queue": queue.name}
     return {
         "name": queue.name,
         "url": urls.changelist_url(Job, **query),
         "paused": queue.paused,
-        "state": _render_state(queue),
+        "state": _render_state(queue, has_timed_worker),
         "pause": describe_pause(queue),
         "ready": display.EMPTY_VALUE_DISPLAY
         if queue.ready is None
@@ -82,15 +96,17 @@ def build_queue_row(queue: QueueFigures, urls: AdminUrlBuilder) -> dict[str, Any
             Job, **query, status__exact=Status.RUNNING.value
         ),
         "workers": queue.workers,
-        "unattended": bool(queue.ready) and not queue.workers,
+        "unattended": bool(queue.ready) and not (queue.workers or has_timed_worker),
     }
 
 
-def _render_state(queue: QueueFigures) -> str:
+def _render_state(queue: QueueFigures, has_timed_worker: bool) -> str:
     if queue.paused:
         return display.render_status_badge(Status.CANCELLED, _("paused"))
     if queue.workers:
         return display.render_status_badge(Status.SUCCEEDED, _("open"))
+    if has_timed_worker:
+        return display.render_status_badge(Status.SUCCEEDED, _("timed worker"))
     # A queue without a worker is a problem only once a job is ready.
     colour = Status.FAILED if queue.ready else Status.PENDING
     return display.render_status_badge(colour, _("no worker"))

@@ -302,13 +302,15 @@ class QueueAdmin(ReadOnlyAdmin):
         return [column for column in self.list_display if column not in hidden]
 
     def load_figures(self, request: HttpRequest, queues: list[Any]) -> None:
-        """Set `figures` on each queue to the result of build_queue_row()."""
+        """Set `figures` on each queue to its row of build_queue_rows()."""
         urls = AdminUrlBuilder(self.admin_site, request)
+        using = router.db_for_write(Queue)
         figures = queue_rows.read_queue_figures(
-            queues, router.db_for_write(Queue), count_jobs=self._can_view_jobs(request)
+            queues, using, count_jobs=self._can_view_jobs(request)
         )
-        for queue, queue_figures in zip(queues, figures, strict=True):
-            queue.figures = queue_rows.build_queue_row(queue_figures, urls)
+        rows = queue_rows.build_queue_rows(figures, using, urls)
+        for queue, row in zip(queues, rows, strict=True):
+            queue.figures = row
 
     def _can_view_jobs(self, request: HttpRequest) -> bool:
         return bool(AdminUrlBuilder(self.admin_site, request).changelist_url(Job))

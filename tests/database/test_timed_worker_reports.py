@@ -4,7 +4,8 @@ import pytest
 
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.timed_workers import record_start
-from tests.admin.pages import WORKERS, get_job_page, page
+from django_leasequeue.testing import moving_clock
+from tests.admin.pages import JOBS, QUEUES, WORKERS, get_job_page, page
 from tests.database.test_jobs_command import jobs  # noqa: F401
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements
@@ -26,6 +27,16 @@ def test_why_names_the_timed_worker_of_the_queue(admin_client):
     make_worker(queues=["mail"])
     [cause] = job.why()
     assert (cause.kind, cause.data["interval"]) == ("queue_not_taken", 0)
+
+
+def test_queue_counts_as_served_until_its_worker_is_overdue(admin_client):
+    JobFactory(), JobFactory(queue="mail")
+    record_start("default", QueueSelection.parse("mail", ""))
+    for url in (QUEUES, f"{JOBS}dashboard/"):
+        assert page(admin_client, url).count(">timed worker<") == 1
+    with moving_clock() as clock:
+        clock.move(3600)
+        assert ">timed worker<" not in page(admin_client, QUEUES)
 
 
 def test_lists_of_workers(admin_client, jobs):  # noqa: F811
