@@ -80,6 +80,7 @@ def test_unfinished_job_is_released_when_the_time_is_up(
     assert "has stopped: its time is up" in process.output
 
 
+@pytest.mark.slow
 def test_warns_if_the_time_is_up_before_a_child_is_ready(worker_process):
     process = worker_process("--for=0.001")
     assert process.wait() == 0
