@@ -20,6 +20,7 @@ from django.db.models import QuerySet, TextField, Value
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
+from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import deferred_writes, events
@@ -47,7 +48,7 @@ def send_signal(
     """Store a signal for the job that `lookup` identifies. See Job.signal()."""
     get_stored_name(name, StepKind.SIGNAL)
     text = serialization.dump(
-        value, label="value", max_bytes=conf.max_result_bytes, typed=True
+        value, label="value", max_bytes=conf.max_result_bytes, typed=True, convert=True
     )
     is_stored = db.retry_transient(
         rows.db, RETRY_SECONDS, _store_signal, rows, lookup, name, text
@@ -62,7 +63,9 @@ def _store_signal(
 ) -> bool:
     pk, stored_name = lookup["pk"], get_stored_name(name, StepKind.SIGNAL)
     job_row = db.filter_by_ids(rows, [pk], **lookup)
-    columns = job_row.values_list("status", "round", "run_at", DATABASE_NOW)
+    columns = job_row.annotate(has_expired=expired_job_condition()).values_list(
+        "status", "round", "run_at", "has_expired", DATABASE_NOW
+    )
     with db.write_transaction(rows):
         with db.atomic_with_lock_timeout(rows.db, LOCK_TIMEOUT_SECONDS):
             locked = db.lock_rows(columns)
@@ -70,11 +73,11 @@ def _store_signal(
             locked = db.lock_rows(columns)
         if not locked:
             raise SignalRefused(pk, name, "the job no longer exists")
-        status, round, run_at, now = locked[0]
+        status, round, run_at, has_expired, now = locked[0]
         step = _read_latest_step(rows, pk, round, stored_name)
         if step is not None and step.signalled_at is not None:
             return False
-        if why := _get_refusal_reason(status, step):
+        if why := _get_refusal_reason(status, has_expired, step):
             raise SignalRefused(pk, name, why)
         signal = {"result": Value(text, output_field=TextField()), "signalled_at": now}
         changes = events.build_user_event_update(events.SIGNALLED, now, name=name)
@@ -114,11 +117,15 @@ def _read_latest_step(
     return next(iter(steps.defer("result")), None)
 
 
-def _get_refusal_reason(status: str, step: Step | None) -> str | None:
+def _get_refusal_reason(
+    status: str, has_expired: bool, step: Step | None
+) -> str | None:
     if step is not None and step.kind is None:
         return f"the job has an ordinary step named {step.name!r}. Rename one of them"
     if step is not None and step.ended_at is not None:
         return "the job's wait for it has timed out"
+    if has_expired:
+        return "the job has expired"
     if status in FINAL:
         return f"the job {'was' if status == Status.CANCELLED else 'has'} {status}"
     return None

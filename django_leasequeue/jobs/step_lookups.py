@@ -60,13 +60,15 @@ def filter_current_step(
 
 
 def find_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> dict[int, bool]:
-    """Find the jobs that have steps in their current round.
+    """Find the jobs whose runs have recorded steps in the current round.
 
     Map the id of each to whether the job is in a sleep or a wait for a signal.
     """
     if not ids:
         return {}
-    steps = get_step_queryset(rows).filter(job_id__in=ids, round=F("job__round"))
+    steps = get_step_queryset(rows).filter(
+        job_id__in=ids, round=F("job__round"), attempt__gt=0
+    )
     counts = steps.values_list("job_id").annotate(waits=Count("pk", filter=OPEN_WAIT))
     return {pk: waits > 0 for pk, waits in counts}
 

@@ -24,6 +24,7 @@ from django.db.models import (
 )
 
 from django_leasequeue import db
+from django_leasequeue.db.index_hints import force_index_in_writes
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import (
@@ -35,6 +36,7 @@ from django_leasequeue.jobs.lease_guard import (
 )
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
 from django_leasequeue.jobs.step_lookups import UNRECEIVED_SIGNAL, get_step_queryset
+from django_leasequeue.private_api.querysets import raw_delete
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -169,8 +171,14 @@ def delete_outdated_steps(rows: QuerySet[Job], job: ClaimedJob) -> None:
     """Delete the steps from before the job was last restarted. Lock the job's row first."""
     if job.round > 1:
         claimed_row = rows.filter(pk=OuterRef("job_id"), processing_token=job.token)
-        job_steps = get_step_queryset(rows).filter(~UNRECEIVED_SIGNAL, job_id=job.id)
-        job_steps.filter(Exists(claimed_row), round__lt=job.round).delete()
+        # After a range of rounds, InnoDB would lock the next entry of the index, and so wait
+        # for another job's uncommitted signal. Search by the job alone.
+        is_outdated = db.prevent_index_use(
+            Q(round__lt=job.round) & ~UNRECEIVED_SIGNAL, using=rows.db
+        )
+        steps = get_step_queryset(rows)
+        with force_index_in_writes(steps, "leasequeue_step_name"):
+            raw_delete(steps.filter(Exists(claimed_row), is_outdated, job_id=job.id))
 
 
 def _call_in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:

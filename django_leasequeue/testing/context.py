@@ -16,11 +16,15 @@ from django_leasequeue.testing import faults
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run.durable_waits import Wait, clean_end
 
+# Without a limit, a task that polls and sleeps forever would hang the test.
+MAX_SKIPPED_SLEEPS = 1000
+
 
 class InlineContext(JobContext):
     """A JobContext that injects simulated faults."""
 
     has_crashed = False
+    _skipped_sleep_count = 0
 
     def __init__(
         self, job: ClaimedJob, task: TaskOptions | None, skip_sleeps: bool
@@ -91,4 +95,10 @@ class InlineContext(JobContext):
         if not (self._skips_sleeps and wait.kind is StepKind.SLEEP):
             return wait
         clean_end(wait)  # An invalid duration must fail as it would in a worker.
+        self._skipped_sleep_count += 1
+        if self._skipped_sleep_count > MAX_SKIPPED_SLEEPS:
+            raise AssertionError(
+                f"The task is still running after {MAX_SKIPPED_SLEEPS} skipped sleeps. Test it "
+                "with IMMEDIATE off and run_jobs(through=...)."
+            )
         return wait._replace(until=0)

@@ -96,16 +96,18 @@ def test_sender_with_an_older_snapshot_wakes_the_job_or_must_retry(job):
 
 @needs_row_locks
 def test_open_signal_does_not_hold_up_other_jobs(job):
-    other = tasks.wait.dispatch().job
+    # The uncommitted step lies between those of the other two jobs in the index.
+    signalled = tasks.wait.using(delay=3600).dispatch().job
+    others = [job, tasks.wait.dispatch().job]
     assert outcomes() == ["snoozed", "snoozed"]
-    with caller() as sender:
+    with caller() as sender, caller() as worker:
         sender.begin()
-        sender.do(job.signal, "approval")
-        sender.do(job.signal, "early")
-        other.signal("approval")
-        assert outcomes() == ["succeeded"]
-        other.retry()
-        assert outcomes() == ["snoozed"]
+        sender.do(signalled.signal, "approval")
+        for other in others:
+            worker.do(other.signal, "approval")
+            assert worker.do(outcomes) == ["succeeded"]
+            other.retry()
+            assert worker.do(outcomes) == ["snoozed"]
 
 
 def test_one_of_several_senders_wins(job):

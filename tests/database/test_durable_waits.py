@@ -64,6 +64,16 @@ def test_early_run_neither_ends_nor_prolongs_a_sleep():
     assert row(job)["run_at"] == wake_at
 
 
+def test_computed_duration_may_be_negative_when_the_job_wakes_up():
+    durations = [timedelta(hours=1), timedelta(seconds=-1)]
+
+    def remind(context):
+        context.sleep("until due", durations.pop(0))
+
+    with job_of(remind):
+        assert outcomes(through=DAY) == ["snoozed", "succeeded"]
+
+
 def test_sleep_until_a_datetime():
     future = datetime(2099, 1, 1, 0, 0, 0, 123456, tzinfo=UTC)
     job = tasks.sleep.dispatch(future).job
@@ -190,7 +200,7 @@ def test_replayed_sleep_does_not_reset_the_count_of_crashes():
     [
         (lambda c: c.sleep(60, "trial"), "name of a sleep must be a str"),
         (lambda c: c.sleep("x" * 201, 1), "1 to 200 characters"),
-        (lambda c: c.sleep("a", -1), "duration of sleep.. must be at least 0"),
+        (lambda c: c.sleep("a", "1h"), "duration of sleep.. must be seconds"),
         (lambda c: c.sleep("a", time.time()), "Unix timestamp"),
         (lambda c: c.sleep("a", datetime.fromisoformat("2099-01-01")), "no time zone"),
         (lambda c: c.wait_for("a", None), "timeout of wait_for.. must be seconds"),
@@ -241,6 +251,18 @@ def test_eager_mode_continues_a_job_at_its_signal(task, settings):
     assert (job.status, job.claims) == ("pending", 1)
     job.signal("approval", 7)
     assert job.result == 7
+
+
+def test_eager_mode_stops_a_task_that_keeps_sleeping(settings, monkeypatch):
+    settings.LEASEQUEUE = {"IMMEDIATE": "eager"}
+    monkeypatch.setattr("django_leasequeue.testing.context.MAX_SKIPPED_SLEEPS", 2)
+
+    def poll(context):
+        for name in "abc":
+            context.sleep(name, 60)
+
+    with pytest.raises(AssertionError, match="after 2 skipped sleeps"), job_of(poll):
+        pass
 
 
 def test_assert_idempotent_skips_sleeps_and_sends_signals():

@@ -239,13 +239,27 @@ def test_manual_retry_starts_over():
     assert (copied_rows(), Step.objects.get().round) == ("abab", 2)
 
 
-def test_list_that_has_shrunk_is_refused():
-    items = [1, 2, 3]
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ([{}, {}, {}], [{}, {}]),
+        (["a", "b"], ["b", "a"]),
+        (range(2), range(1, 3)),
+        ([1, 2], Effect.objects),
+        (Effect.objects, User.objects),
+    ],
+)
+def test_position_is_not_applied_to_other_items(first, second):
+    def loop(context):
+        list(context.each("items", second if context.redelivered else first))
+
+    create_rows("ab")
     with (
+        job_of(loop),
         simulate_shutdown(after="items"),
-        pytest.raises(JobFailed, match="2 items, but 3"),
+        pytest.raises(JobFailed, match="can't tell which are done"),
     ):
-        visit(items, lambda context, item: items.remove(item))
+        run_jobs()
 
 
 ROWS = Effect.objects.all()

@@ -10,7 +10,7 @@ from django.db import transaction
 from django_leasequeue.exceptions import JobFailed, SignalRefused
 from django_leasequeue.models import Job, Step
 from django_leasequeue.testing import moving_clock, run_jobs, simulate_crash
-from tests.support.job_rows import row
+from tests.support.job_rows import expire, row
 from tests.support.long_work import job_of, outcomes
 from tests.support.tasks import long_tasks as tasks
 from tests.support.tasks.long_tasks import DAY
@@ -99,6 +99,21 @@ def test_finished_or_removed_job_refuses_a_signal():
     with pytest.raises(SignalRefused, match="no longer exists"):
         job.signal("approval")
     assert not Step.objects.exists()
+
+
+def test_expired_job_refuses_a_signal():
+    job = tasks.wait.using(expires=600).dispatch().job
+    expire(job)
+    with pytest.raises(SignalRefused, match="has expired"):
+        job.signal("approval")
+
+
+def test_early_signal_does_not_make_new_arguments_reset_the_attempts():
+    job = tasks.wait.dispatch("not a timeout").job
+    assert outcomes() == ["to be retried"]
+    job.signal("approval")
+    Job.objects.all().change(args=[DAY])
+    assert (row(job)["round"], row(job)["attempts"]) == (1, 1)
 
 
 def test_job_with_a_reused_id_gets_no_signal():

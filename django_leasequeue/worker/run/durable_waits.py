@@ -5,6 +5,7 @@ until then. The next run replays the task's steps, and gets past the call.
 """
 
 from datetime import datetime, timedelta
+from math import inf
 from typing import NamedTuple
 
 from django_leasequeue import clock
@@ -49,6 +50,9 @@ def clean_end(wait: Wait) -> timedelta | datetime:
     is_sleep = wait.kind is StepKind.SLEEP
     label = "The duration of sleep()" if is_sleep else "The timeout of wait_for()"
     if not isinstance(wait.until, datetime):
+        # A duration such as `deadline - timezone.now()` is negative when the job wakes up.
+        if clock.to_seconds(wait.until, label=label, minimum=-inf) < 0:
+            return timedelta(0)
         return timedelta(seconds=clock.delay_to_seconds(wait.until, label=label))
     try:
         return UTCDateTimeField().to_python(wait.until)

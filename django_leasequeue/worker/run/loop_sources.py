@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
+from uuid import UUID
+from zlib import crc32
 
 from django.db.models import Manager, Model, QuerySet
 
@@ -17,12 +19,15 @@ from django_leasequeue.private_api.querysets import (
 class Position(NamedTuple):
     """How far a loop has got. It is stored as a dictionary in the loop's Step.
 
+    `source` describes the items, so that a run with other items doesn't use the position.
     For a queryset, `key` is the primary key of the last finished row, and `last_key` was
     the highest one when the loop began. Both are serialized as in a fixture.
     """
 
+    # The counts must come first, since jobs/step_reports.py reads only the start of the JSON.
     done: int
     total: int
+    source: str
     key: str | None = None
     last_key: str | None = None
 
@@ -37,17 +42,16 @@ class SequenceSource:
     def __init__(self, items: Sequence[Any]) -> None:
         # Copy a list, since the body of the loop may change it.
         self._items = items if isinstance(items, range) else tuple(items)
+        self.description = (
+            repr(items)
+            if isinstance(items, range)
+            else f"{len(items)} items (checksum {_get_checksum(items):08x})"
+        )
 
     def get_start(self) -> Position:
-        return Position(0, len(self._items))
+        return Position(0, len(self._items), self.description)
 
     def read_batch(self, position: Position, size: int) -> Batch:
-        if len(self._items) != position.total:
-            raise ValueError(
-                f"context.each() got {len(self._items)} items, but {position.total} in an "
-                "earlier run, so it can't tell which are done. Build the list in "
-                "context.step(), or pass a queryset."
-            )
         return [
             (None, item) for item in self._items[position.done : position.done + size]
         ]
@@ -59,15 +63,16 @@ class QuerySetSource:
     def __init__(self, queryset: QuerySet[Any]) -> None:
         _check_queryset(queryset)
         self._queryset = queryset.order_by("pk")
+        self.description = f"rows of {queryset.model._meta.label}"
         self._pk_field = queryset.model._meta.pk
 
     def get_start(self) -> Position:
         last = self._queryset.prefetch_related(None).last()
         if last is None:
-            return Position(0, 0)
+            return Position(0, 0, self.description)
         # Without an upper bound, a loop that adds rows to its own table would never end.
         last_key = self._get_key(last)
-        return Position(0, self._queryset.count(), last_key=last_key)
+        return Position(0, self._queryset.count(), self.description, last_key=last_key)
 
     def read_batch(self, position: Position, size: int) -> Batch:
         if position.key == position.last_key:
@@ -99,6 +104,19 @@ def get_source(items: object) -> QuerySetSource | SequenceSource:
         f"context.each() takes a queryset, list, tuple or range, not {type(items).__name__}, "
         "because a later run must find the same position. For a set, pass sorted(items)."
     )
+
+
+def _get_checksum(items: Sequence[Any]) -> int:
+    """Return a checksum of the strings, integers, UUIDs and primary keys among the items.
+
+    Other objects are left out, since their text may differ between processes.
+    """
+    checksum = 0
+    for item in items:
+        key = item.pk if isinstance(item, Model) and not item._state.adding else item
+        if isinstance(key, str | int | UUID):
+            checksum = crc32(ascii(str(key)).encode(), checksum)
+    return checksum
 
 
 def _check_queryset(queryset: QuerySet[Any]) -> None:

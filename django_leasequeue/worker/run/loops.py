@@ -86,6 +86,12 @@ class ResumableLoop:
         return step.ended_at is None
 
     def _begin(self, position: Position) -> WaitGenerator:
+        if position.source != self._source.description:
+            raise ValueError(
+                f"The loop {self._name!r} got {self._source.description}, but {position.source} "
+                "in an earlier run, so it can't tell which are done. Build a list in "
+                "context.step(), and rename a loop if you change its items."
+            )
         self._position = position
         self._steps.loop_savers.append(self._save)
         yield from self._save()
@@ -105,7 +111,7 @@ class ResumableLoop:
         self._steps.check_is_durable(self._stored_name)
         done = self._position.done + 1
         total = max(self._position.total, done)
-        self._position = Position(done, total, key, self._position.last_key)
+        self._position = self._position._replace(done=done, total=total, key=key)
 
     def _finish(self) -> WaitGenerator:
         # Rows may have left the queryset since they were counted.
