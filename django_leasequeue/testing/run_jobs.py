@@ -37,6 +37,7 @@ from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
+from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
@@ -177,6 +178,11 @@ class InlineWorker:
         self.scheduler: InlineScheduler | None = None
         self._using, self._queue_selection = using, selection
         self._jobs = Job.objects.using(using)
+        self._sweeper = Sweeper(QuerySet(Job, using=using))
+        # As in a worker, there are no sweeps until a task or a claimed job has a share.
+        self._has_shares = any(
+            registry.get(name).share for name in registry.get_task_names()
+        )
 
     def claim_next(self, clock: Clock, max_offset: timedelta) -> ClaimedJob | None:
         """Claim the next job, advancing the clock up to `max_offset` until one is due.
@@ -190,12 +196,15 @@ class InlineWorker:
                 else call_in_isolated_context(self.scheduler.create_due_jobs)
             )
             delays = [] if next_tick_delay is None else [next_tick_delay]
+            if self._has_shares:
+                self._sweeper.sweep()
             moved = False
             for solo in (False, True):
                 claim = self._jobs.claim(
                     self._queue_selection, 1, uuid4(), WORKER_NAME, alone=solo
                 )
                 if claim.jobs:
+                    self._has_shares |= claim.jobs[0].has_share
                     return claim.jobs[0]
                 while claim.may_have_more_expired_jobs and expiry.sweep_expired_jobs(
                     self._jobs.all()

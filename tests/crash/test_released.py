@@ -434,3 +434,35 @@ def test_old_processes_beside_a_timed_pause(start, tmp_path):
     )
     run("old", drain)
     assert (tmp_path / "log").read_text().split() == ["a", "old"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unpacked", ["0.1.0", "0.2.0.dev0"], indirect=True)
+def test_old_processes_beside_jobs_that_wait_for_signals(start):
+    def run(version, *lines):
+        imports = "from django_leasequeue.models import Job, Step"
+        wait_for_success(start(version, script="\n".join([imports, *lines])))
+
+    drain = "call_command('runjobs', '--drain', '--in-process')"
+    run(
+        "new",
+        "call_command('migrate', verbosity=0)",
+        "jobs = [tasks.wait_for_approval.dispatch().job for _ in 'ab']",
+        drain,
+        "jobs[0].signal('approval', 'yes')",
+    )
+    run(
+        "old",
+        drain,
+        "signalled, waiting = Job.objects.order_by('pk')",
+        "assert 'AttributeError' in signalled.errors[0]['exception_class']",
+        "assert waiting.claims == 1 and waiting.why() and signalled.timeline()",
+        "Job.objects.filter(pk=waiting.pk).remove()",
+        "assert Step.objects.get().job == signalled",
+    )
+    run(
+        "new",
+        "Job.objects.all().run_now()",
+        drain,
+        "assert Job.objects.get().result == 'yes'",
+    )

@@ -28,6 +28,7 @@ from django_leasequeue.testing import (
 )
 from tests.models import Effect
 from tests.support.helpers import in_thread
+from tests.support.job_rows import temporary_task
 from tests.support.tasks import testing_tasks as tasks
 
 # Unless its name says otherwise, each test runs inside a transaction, as in a TestCase.
@@ -539,3 +540,13 @@ def test_pytest_fixtures(run_jobs_fixture, capture_jobs_fixture):  # noqa: F811
         tasks.note.dispatch("x")
     assert outcome_labels(run_jobs_fixture()) == ["succeeded"]
     assert len(jobs) == Job.objects.count() == 1
+
+
+def test_run_jobs_lets_shares_take_turns():
+    def import_row(tenant):
+        return tenant
+
+    with temporary_task(import_row, share="tenant:{tenant}") as task:
+        for tenant in "aaabb":
+            task.dispatch(tenant)
+        assert [run.job.result for run in run_jobs()] == [*"ababa"]

@@ -51,6 +51,12 @@ def take_steps(context):
     return [context.step("one", str, 1), context.step("two", str, 2)]
 
 
+@task(takes_context=True, max_attempts=2, backoff=Fixed(3600))
+def wait_for_approval(context):
+    """Return the value of a signal. This works only on the current version."""
+    return context.wait_for("approval", timeout=86400)
+
+
 @task(concurrency=Concurrency("tenant:{tenant}", limit=1))
 def one_at_a_time(path, tenant, word):
     return note(path, word)

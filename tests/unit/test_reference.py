@@ -32,6 +32,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "lose",
     "end",
     "has_ended",
+    "suspension",
     "is_settled",
     "committed",
     "told_why",

@@ -102,6 +102,11 @@ SQL_TESTS = _test_paths(
     "steps",
     "durable_waits",
     "loops",
+    "shares_sweep",
+    "queue_pauses",
+    "claimed_job_schedule",
+    "step_reports",
+    "share_reports",
     "send_signal",
     "task_history",
     "trends",
@@ -156,6 +161,7 @@ EXTRA_POSTGRES_TESTS = _test_paths(
     "pool",
     "sessions",
     "tracing",
+    "views_run_jobs",
 )
 # MySQL and MariaDB get the same SQL, so the default run tests most of it on MariaDB,
 # whose time zone and locking expose more bugs. MySQL runs only the tests that depend on
@@ -185,6 +191,8 @@ MYSQL_TESTS = _test_paths(
     "session_reset",
     "send_signal",
     "settle",
+    "shares_sweep",
+    "queue_pauses",
     "snapshot_holders",
 )
 # Tests of processes, signals and options. Other tests cover their SQL on every server,
