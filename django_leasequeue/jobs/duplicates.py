@@ -202,7 +202,7 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
         columns |= _get_changed_share_columns(prepared, holder)
         # The job takes over the expiry of the dispatch that supplied its new arguments.
         columns["expires_at"] = prepared.expires_at
-        rows = QuerySet(type(holder), using=holder._state.db)
+        rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
         with_steps = find_jobs_with_steps(rows, [holder.pk] if holder.claims else [])
         if with_steps:
             # The job's saved step results were computed from the old arguments. Restart
