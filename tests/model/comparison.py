@@ -9,7 +9,7 @@ from tests.model.reference import Model, call
 # at most 30 seconds late.
 SECONDS_PER_STEP = 60
 # The causes that why() reports for a job that is only waiting for its turn.
-_WAITING_FOR_TURN_CAUSES = {"next", "behind", "in_line"}
+_WAITING_FOR_TURN_CAUSES = {"next", "behind", "in_line", "takes_turns"}
 _VALIDATION_ERRORS = [
     ("raises", name) for name in ("ValueError", "JobGone", "DedupConflict")
 ]
@@ -98,6 +98,9 @@ def agrees(call_, real, expected, model, in_transaction=False):
                 expected - _WAITING_FOR_TURN_CAUSES,
             )
             optional_causes.add("blocked")
+        if any(job.turn for job in model.jobs.values()):
+            # The model doesn't know whether a turn is ahead of a job without a share.
+            real, expected = real - {"next", "behind"}, expected - {"next", "behind"}
         return expected - optional_causes <= real <= expected
     return False
 

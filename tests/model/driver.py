@@ -8,15 +8,19 @@ the driver's clock.
 import json
 import re
 import threading
+import time
 from collections import defaultdict
+from concurrent.futures import Future
 from contextlib import contextmanager
 from copy import copy
 from datetime import UTC, datetime, timedelta
+from math import inf
 from uuid import UUID
 
 from django.apps import apps
 from django.db import connection, transaction
 from django.db.models import QuerySet
+from django_leasequeue.shares.sweep import Sweeper
 
 from django_leasequeue import (
     Concurrency,
@@ -24,6 +28,7 @@ from django_leasequeue import (
     Group,
     JobSpec,
     Rate,
+    Share,
     chain,
     db,
     outcomes,
@@ -31,10 +36,18 @@ from django_leasequeue import (
     typed_json,
 )
 from django_leasequeue.concurrency import get_job_limits
-from django_leasequeue.exceptions import JobRunAborted, LeaseQueueError, Snooze
+from django_leasequeue.exceptions import (
+    JobRunAborted,
+    JobSuspended,
+    LeaseQueueError,
+    SignalTimeout,
+    Snooze,
+)
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
-from django_leasequeue.states import Blocked
+from django_leasequeue.states import Blocked, StepKind
+from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.run.steps import BaseStepStore
 from django_leasequeue.workflows import predecessors
 from tests.model import reference
 from tests.model.reference import Limit
@@ -96,9 +109,29 @@ def register_tasks():
     def derived(arg):
         pass
 
+    key = reference.DERIVED_SHARE_KEY.format("{arg}")
+
+    @task(name="shared", share=Share(key, reference.DERIVED_SHARE_WEIGHT))
+    def shared(arg):
+        pass
+
 
 class JobId(int):
     """A job id in a result, marked so that Driver.replace_ids() can swap it for the job's name."""
+
+
+class _InlineStepStore(BaseStepStore):
+    """Runs the queries of a context in the calling thread, which has the driver's clock."""
+
+    database = "default"
+
+    def _submit_query(self, call):
+        # Poll a locked row here, because an Actor notices only the waits of time.sleep().
+        while (result := call()) is None:
+            time.sleep(0.01)
+        future = Future()
+        future.set_result(result)
+        return future
 
 
 class Driver:
@@ -118,8 +151,11 @@ class Driver:
         # `_runs` maps (job id, claim count) to the ClaimedJob. `_runs_with_steps`
         # contains the runs that have recorded a step.
         self._runs, self._runs_with_steps = {}, set()
+        # Maps each suspended run to the outcome that its context has asked for.
+        self._suspensions = {}
         # What a worker remembers between its claims, by thread and queue selection.
         self._memories = {}
+        self._sweepers = {}  # By thread.
         with transaction.atomic(), connection.cursor() as cursor:
             for model in apps.get_app_config("leasequeue").get_models():
                 cursor.execute(f"DELETE FROM {model._meta.db_table}")
@@ -128,7 +164,7 @@ class Driver:
                 host="host",
                 pid=1,
                 queues=["*"],
-                tasks=["plain", "fleeting", "derived"],
+                tasks=["plain", "fleeting", "derived", "shared"],
                 started_at=START_TIME,
                 last_seen_at=START_TIME + timedelta(days=3650),
             )
@@ -241,6 +277,8 @@ class Driver:
                 Concurrency(key, limit=limit, supersedes=supersedes and not index)
                 for index, (key, limit) in enumerate(options["concurrency"])
             ]
+        if "share" in options:
+            options["share"] = Share(*options["share"])
         if "rate" in options:
             options["rate"] = [
                 Rate(k, limit, per=per) for k, limit, per in options["rate"]
@@ -292,8 +330,10 @@ class Driver:
         Job.objects.prune_slots()
         return removed
 
-    def pause(self, queue):
-        return Queue.objects.pause(queue)
+    def pause(self, queue, seconds=None, until=None):
+        return Queue.objects.pause(
+            queue, until=_to_duration_or_datetime(seconds, until)
+        )
 
     def resume(self, queue):
         return Queue.objects.resume(queue)
@@ -312,6 +352,9 @@ class Driver:
         if self.jobs[job].pk in result.get("gone", ()):
             result["gone"] = result["gone"] - {self.jobs[job].pk} | {job}
         return result
+
+    def job_signal(self, job, name, value=None):
+        return self.jobs[job].signal(name, value)
 
     def job_wait(self, job):
         return self.jobs[job].wait(timeout=0)
@@ -366,6 +409,9 @@ class Driver:
             return claimed and self._record_run(claimed)
         return None
 
+    def give_turns(self):
+        self._sweepers.setdefault(threading.get_ident(), Sweeper(QuerySet(Job))).sweep()
+
     def _record_run(self, claimed):
         self._runs[claimed.fence] = claimed
         return JobId(claimed.id), claimed.claims
@@ -406,12 +452,12 @@ class Driver:
 
     def settle(self, outcomes):
         finished = [
-            (self._get_claimed_job(run), self._build_outcome(*how))
+            (self._get_claimed_job(run), self._build_outcome(run, *how))
             for run, *how in outcomes
         ]
         return [result.write_status.value for result in Job.objects.settle(finished)]
 
-    def _build_outcome(self, name, value):
+    def _build_outcome(self, run, name, value):
         at = _to_datetime(self.now).isoformat()
         error = {"exception_class": "builtins.OSError", "message": "", "at": at}
         match name:
@@ -425,6 +471,8 @@ class Driver:
                 return outcomes.RetryLater(timedelta(seconds=value), error)
             case "Snoozed":
                 return outcomes.Snoozed(timedelta(seconds=value))
+            case "Suspended":
+                return self._suspensions[run]
             case "Cancelled":
                 return outcomes.Cancelled(value)
             case "Released":
@@ -443,19 +491,75 @@ class Driver:
     def check_followers(self):
         Job.objects.start_after_groups()
 
+    # --- Loops, sleeps and signals
+
+    @contextmanager
+    def _task_context(self, run, is_stopping=lambda: False):
+        """Yield a JobContext, and catch JobSuspended as a worker does.
+
+        Each call gets a new context, so a run that repeats a name sees what a replay would.
+        """
+        claimed = self._get_claimed_job(run)
+        context = JobContext(claimed, None, is_stopping)
+        context.step_store = _InlineStepStore()
+        context.on_progress = lambda text: Job.objects.progress(claimed, text)
+        try:
+            yield context
+        except JobSuspended:
+            self._suspensions[run] = context.suspension
+
+    def context_each(self, run, name, count=reference.LOOP_LENGTH, then="shutdown"):
+        items, finished = range(reference.LOOP_LENGTH), []
+
+        def is_stopping():
+            return then == "shutdown" and len(finished) >= count
+
+        with self._task_context(run, is_stopping) as context:
+            for item in context.each(name, items, batch_size=reference.LOOP_BATCH_SIZE):
+                if then != "shutdown" and len(finished) == count:
+                    break
+                finished.append(item)
+            if then == "error":
+                context._step_runner.wait_for_running_steps(deadline=None)
+        return finished
+
+    def context_sleep(self, run, name, seconds=None, until=None):
+        with self._task_context(run) as context:
+            context.sleep(name, _to_duration_or_datetime(seconds, until))
+            return "passed"
+        return "suspended"
+
+    def context_wait_for(self, run, name, seconds=None, until=None):
+        with self._task_context(run) as context:
+            try:
+                return context.wait_for(name, _to_duration_or_datetime(seconds, until))
+            except SignalTimeout:
+                return "timed out"
+        return "suspended"
+
     # --- Reading rows
 
     def rows(self):
         """Return the real jobs' state by job name, in the same format as get_model_rows()."""
-        steps = defaultdict(set)
-        for pk, number, name in Step.objects.values_list("job_id", "round", "name"):
-            steps[pk, number].add(name)
-        return {
+        steps = defaultdict(list)
+        for step in Step.objects.all():
+            steps[step.job_id].append(step)
+        rows = {
             self.names[job.pk]: _normalize_row(
-                self._job_to_row(job, steps[job.pk, job.round])
+                self._job_to_row(job, steps.pop(job.pk, []))
             )
             for job in Job.objects.order_by("pk")
         }
+        assert not steps, "Steps have outlived their job."
+        return rows
+
+    def pause_ends(self):
+        """Return the end of each current pause by queue, like get_model_pause_ends()."""
+        with self.frozen_clock():
+            queues = Queue.objects.paused()
+            return {
+                queue.name: _to_seconds(queue.resumes_at) or inf for queue in queues
+            }
 
     def _job_to_row(self, job, steps):
         superseded_by = job.superseded_by
@@ -464,10 +568,12 @@ class Driver:
         return {
             **{name: getattr(job, name) for name in _COLUMNS},
             **{name: _to_seconds(getattr(job, name)) for name in _TIME_COLUMNS},
+            # Only a job with a share may have a `run_at` other than its due time.
+            "run_at": _to_seconds(job.due_at if job.share else job.run_at),
             "arg": job.args[0],
             "next_arg": job.next_args and job.next_args[0],
             "errors": len(job.errors),
-            "steps": steps,
+            **_steps_to_fields(steps, job.round),
             "limits": [Limit(*limit) for limit in get_job_limits(job)],
             "dedup_ttl": job.dedup_ttl and job.dedup_ttl.total_seconds(),
             "awaits_jobs": job.blocked == Blocked.AWAITS_JOBS,
@@ -484,12 +590,41 @@ _COLUMNS = [
     *("status", "round", "attempts", "claims", "result", "progress", "after_group"),
     *("dedup_id", "released_dedup_id", "dedup_hold", "suppressed", "rerun"),
     *("concurrency_key", "recoveries", "lost_alone", "suspect", "redelivered"),
+    *("share", "share_weight"),
 ]
-_TIME_COLUMNS = ["run_at", "expires_at", "finished_at", "dedup_until"]
+_TIME_COLUMNS = ["expires_at", "finished_at", "dedup_until"]
 _CONVERTED_FIELDS = [
     *("arg", "next_arg", "errors", "steps", "limits", "dedup_ttl", "awaits_jobs"),
     *("token", "lease_ends", "cancel_requested", "superseded_by"),
+    *("run_at", "loops", "open_waits", "passed_waits", "signals"),
 ]
+
+
+def _steps_to_fields(steps, current_round):
+    """Convert the Step rows of a job to the corresponding fields of reference.Job."""
+    ordinary, loops, open_waits, passed_waits, signals = set(), {}, {}, set(), {}
+    for step in steps:
+        name = step.name.removeprefix(f"{step.kind}:")
+        if step.signalled_at and (step.round == current_round or not step.ended_at):
+            assert name not in signals, f"The signal {name!r} is stored twice."
+            signals[name] = step.result
+        if step.round != current_round:
+            continue
+        if step.kind is None:
+            ordinary.add(name)
+        elif step.kind == StepKind.LOOP:
+            loops[name] = step.result["done"]
+        elif step.ended_at:
+            passed_waits.add((step.kind, name))
+        elif step.wake_at:
+            open_waits[step.kind, name] = _to_seconds(step.wake_at)
+    return {
+        "steps": ordinary,
+        "loops": loops,
+        "open_waits": open_waits,
+        "passed_waits": passed_waits,
+        "signals": signals,
+    }
 
 
 def get_model_rows(model):
@@ -499,6 +634,10 @@ def get_model_rows(model):
         job.name: _normalize_row({name: copy(getattr(job, name)) for name in names})
         for job in model.jobs.values()
     }
+
+
+def get_model_pause_ends(model):
+    return {queue: model.pause_ends[queue] for queue in model.paused}
 
 
 def _normalize_row(row):
@@ -525,6 +664,10 @@ def _result_to_dict(result):
 
 def _to_datetime(seconds):
     return START_TIME + timedelta(seconds=seconds)
+
+
+def _to_duration_or_datetime(seconds, until):
+    return seconds if until is None else _to_datetime(until)
 
 
 def _to_seconds(moment):

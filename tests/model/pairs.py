@@ -25,12 +25,12 @@ from tests.model.comparison import (
     describe_differences,
 )
 from tests.model.documented_races import DEADLOCK, allowed_end_states, possible_races
-from tests.model.driver import WORKER_NAME, Driver, get_model_rows
+from tests.model.driver import WORKER_NAME, Driver, get_model_pause_ends, get_model_rows
 from tests.model.random_calls import (
     CALLER_WEIGHTS,
     FEATURES,
     WORKER_WEIGHTS,
-    RandomCalls,
+    SeededCalls,
 )
 from tests.model.reference import Call, Model, call
 from tests.support.interleavings import Actor, fake_actor_clocks, run_in_turns
@@ -157,14 +157,15 @@ class ScenarioRunner:
         possible = possible_races(names != sorted(names), may_meet_lock, waited_long)
         results, rows = driver.replace_ids(outcomes), driver.rows()
         claim = _build_claim_for_all_jobs(rows)
-        end_state = results, rows, claim and driver.apply(claim), possible
+        pause_ends = driver.pause_ends()
+        end_state = results, rows, pause_ends, claim and driver.apply(claim), possible
         if end_state not in self._verified_end_states:
             if problem := self._check_end_state(*end_state):
                 raise ModelMismatch(format_failure(problem))
             self._verified_end_states.append(end_state)
         return schedule
 
-    def _check_end_state(self, results, rows, started, possible):
+    def _check_end_state(self, results, rows, pause_ends, started, possible):
         """Return None if the end state is allowed, otherwise how it differs from the
         closest ones.
         """
@@ -173,6 +174,10 @@ class ScenarioRunner:
             self.model, self.calls, results, possible
         ):
             mismatches = describe_differences(rows, get_model_rows(model))
+            if pause_ends != (model_ends := get_model_pause_ends(model)):
+                mismatches.append(
+                    f"Pauses end at {pause_ends}, in the model {model_ends}."
+                )
             for call_, real, model_result in zip(
                 self.calls, results, expected, strict=True
             ):
@@ -285,26 +290,18 @@ def _abbreviate_sql(statement):
 # --- Random scenarios
 
 # why() is excluded because it runs several queries, and guarantees nothing about a row
-# that changes in between.
+# that changes in between. A loop is excluded because it stores each batch by itself.
 _CONCURRENT_OPERATION_WEIGHTS = (
-    CALLER_WEIGHTS | WORKER_WEIGHTS | {"sleep": 0, "why": 0, "prune": 3, "remove": 3}
+    CALLER_WEIGHTS
+    | WORKER_WEIGHTS
+    | {"sleep": 0, "why": 0, "context_each": 0, "prune": 3, "remove": 3}
 )
-
-
-class _SeededCalls(RandomCalls):
-    """RandomCalls that draws from a random.Random instead of from Hypothesis."""
-
-    def _one_of(self, choices):
-        return self._draw.choice(choices)
-
-    def _maybe(self, times=1, out_of=2):
-        return self._draw.randrange(out_of) < times
 
 
 def random_scenario(random):
     """Return a random scenario in which the order of the two calls affects the end state."""
     while True:
-        calls = _SeededCalls(random.sample(list(FEATURES), random.randint(1, 4)))
+        calls = SeededCalls(random.sample(list(FEATURES), random.randint(1, 4)))
         setup = []
         for _ in range(random.randint(1, 8)):
             model = _build_model(setup)
@@ -335,12 +332,17 @@ def _is_ambiguous_claim(model, call_):
     """
     if call_.operation != "claim":
         return False
+    if any(job.turn for job in model.jobs.values()):
+        return True
     required_runs = deepcopy(model).claim(**call_.arguments, started=set())
     return required_runs != deepcopy(model).apply(call_)
 
 
 def _is_order_dependent(model, pair):
     if any(f"call('{operation}'" in repr(pair) for operation in ("sleep", "why")):
+        return False
+    # The driver's contexts of one run don't know that the other is suspended.
+    if all(call_.operation.startswith("context_") for call_ in pair):
         return False
     end_states = []
     for order in ([0, 1], [1, 0]):

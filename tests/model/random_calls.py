@@ -10,13 +10,21 @@ from itertools import count
 
 from hypothesis import strategies as st
 
-from tests.model.reference import UNFINISHED_STATUSES, call
+from tests.model.reference import LOOP_LENGTH, UNFINISHED_STATUSES, call
 
 # Maps each feature to the percentage of examples that enable it.
 FEATURES = {
     "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
-    "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25,
+    "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25, "waits": 40, "loops": 20,
+    "shares": 30,
 }  # fmt: skip
+# Maps operations to the feature without which they aren't drawn.
+REQUIRED_FEATURES = {
+    "chain": "after",
+    "give_turns": "shares",
+    "context_each": "loops",
+    **dict.fromkeys(["context_sleep", "context_wait_for", "job_signal"], "waits"),
+}
 # No duration is a whole number of minutes, so none ends exactly at the time of a call.
 # See comparison.SECONDS_PER_STEP.
 DURATIONS = [150, 930, 3630]
@@ -25,12 +33,14 @@ QUEUES = ["default", "other", "capped", "metered"]
 CALLER_WEIGHTS = {
     "dispatch": 12, "dispatch_many": 3, "chain": 2, "atomic": 12, "sleep": 4,
     "cancel": 4, "retry": 6, "change": 4, "force_release": 2, "run_now": 1, "remove": 2,
-    "prune": 2, "pause": 1, "resume": 10, "wait": 1, "why": 1,
+    "prune": 2, "pause": 2, "resume": 10, "wait": 1, "why": 1,
     "job_cancel": 1, "job_retry": 1, "job_wait": 1, "resume_jobs": 3, "job_resume": 2,
+    "job_signal": 8,
 }  # fmt: skip
 WORKER_WEIGHTS = {
     "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
     "record_step": 4, "predecessors": 10, "cancel_requested": 1,
+    "context_each": 16, "context_sleep": 12, "context_wait_for": 24, "give_turns": 16,
 }  # fmt: skip
 TRANSACTION_WEIGHTS = CALLER_WEIGHTS | {
     "dispatch": 20, "dispatch_many": 5, "cancel": 18, "force_release": 8, "atomic": 5, "prune": 0,
@@ -38,7 +48,7 @@ TRANSACTION_WEIGHTS = CALLER_WEIGHTS | {
 # The job statuses that each operation applies to. If no job has such a status, the
 # operation is drawn less often.
 TARGET_STATUSES = {
-    "cancel": UNFINISHED_STATUSES,
+    **dict.fromkeys(["cancel", "job_signal"], UNFINISHED_STATUSES),
     "force_release": ["running"],
     **dict.fromkeys(["resume_jobs", "job_resume"], ("failed", "cancelled")),
     **dict.fromkeys(
@@ -103,14 +113,18 @@ class RandomCalls:
 
     def _is_possible(self, operation):
         model = self._model
-        if operation in ("dispatch", "dispatch_many", "chain"):
-            return operation != "chain" or "after" in self.features
+        if REQUIRED_FEATURES.get(operation) not in (None, *self.features):
+            return False
+        if operation in ("dispatch", "dispatch_many", "chain", "atomic"):
+            return True
         if operation == "resume":
             return bool(model.paused)
-        if operation == "atomic":
-            return True
+        if operation.startswith("context_"):
+            return bool(self._unsuspended_runs())
         if operation == "predecessors":
             return bool(self._runs_of_followers())
+        if operation == "give_turns":
+            return any(job.share for job in model.jobs.values())
         if operation in WORKER_WEIGHTS and not operation.startswith("claim"):
             return bool(model.runs)
         return bool(model.jobs)
@@ -153,14 +167,28 @@ class RandomCalls:
     def _random_time(self):
         return self._model.now + self._one_of([*DURATIONS, -150])
 
-    def _random_run(self):
+    def _random_run(self, runs=None):
         """Return a random run, preferring runs that still hold their lease."""
-        runs = list(self._model.runs)
+        runs = runs or list(self._model.runs)
         leased = [run for run in runs if self._model._get_leased_job(run)]
         return self._one_of(leased if leased and self._maybe(3, 4) else runs)
 
     def _random_token(self):
         return self._model.runs[self._random_run()]
+
+    def _random_step_name(self):
+        # Steps, loops, sleeps and signals share these names, and must not affect each other.
+        return self._one_of(["a", "a", "b"])
+
+    def _random_end(self):
+        if self._maybe(1, 4):
+            return {"until": self._random_time()}
+        return {"seconds": self._one_of([*DURATIONS, *DURATIONS, 0])}
+
+    def _unsuspended_runs(self):
+        return [
+            run for run in self._model.runs if run not in self._model.suspended_runs
+        ]
 
     def _runs_of_followers(self):
         jobs = self._model.jobs.values()
@@ -172,6 +200,10 @@ class RandomCalls:
         spec = {"name": next(self._names), "arg": self._one_of(ARGUMENTS)}
         if self._maybe_use_feature("tasks", 2, 3):
             spec["task"] = self._one_of(["fleeting", "derived"])
+        if self._maybe_use_feature("shares", 1, 3):
+            spec["task"] = "shared"
+        if self._maybe_use_feature("shares", 2, 3):
+            spec["share"] = self._one_of([("s", 1), ("t", 1), ("t", 3)])
         if self._maybe_use_feature("queues"):
             spec["queue"] = self._random_queue()
         if self._maybe_use_feature("dedup", 4, 5):
@@ -309,7 +341,8 @@ class RandomCalls:
         return self._one_of([{}, {}, {}, {"queue": "default"}, {"dry_run": True}])
 
     def pause(self):
-        return {"queue": self._one_of([job.queue for job in self._model.jobs.values()])}
+        queue = self._one_of([job.queue for job in self._model.jobs.values()])
+        return {"queue": queue} | (self._random_end() if self._maybe(2, 3) else {})
 
     def resume(self):
         return {"queue": self._one_of([*sorted(self._model.paused), "default"])}
@@ -318,6 +351,14 @@ class RandomCalls:
         return {"job": self._random_job()}
 
     job_retry = job_resume = job_wait = why = job_cancel
+
+    def job_signal(self):
+        value = self._one_of([*ARGUMENTS, None])
+        return {
+            "job": self._random_job(),
+            "name": self._random_step_name(),
+            "value": value,
+        }
 
     # --- Workers
 
@@ -338,9 +379,16 @@ class RandomCalls:
     def claim_job(self):
         return {"token": next(self._tokens), "job": self._random_job()}
 
+    def give_turns(self):
+        return {}
+
     def settle(self):
         outcomes = []
         for run in sorted({self._random_run() for _ in range(self._one_of([1, 1, 3]))}):
+            # A suspended run has another outcome if it times out, for example.
+            if run in self._model.suspended_runs and self._maybe(7, 8):
+                outcomes.append((run, "Suspended", None))
+                continue
             name = self._one_of(["Succeeded", "Succeeded", "Failed", *OUTCOME_VALUES])
             outcomes.append((run, name, self._one_of(OUTCOME_VALUES[name])))
         return {"outcomes": outcomes}
@@ -358,7 +406,31 @@ class RandomCalls:
         return {"run": self._random_run(), "value": self._one_of([1, 2])}
 
     def record_step(self):
-        return {"run": self._random_run(), "step": self._one_of(["a", "b"])}
+        return {"run": self._random_run(), "step": self._random_step_name()}
+
+    def context_each(self):
+        return {
+            "run": self._random_run(self._unsuspended_runs()),
+            "name": self._random_step_name(),
+            "count": self._one_of([0, 1, 2, 3, 4, LOOP_LENGTH]),
+            "then": self._one_of(["shutdown", "error", "kill"]),
+        }
+
+    def context_sleep(self):
+        run = self._random_run(self._unsuspended_runs())
+        return {"run": run, "name": self._random_step_name(), **self._random_end()}
+
+    context_wait_for = context_sleep
 
     def predecessors(self):
         return {"run": self._one_of(self._runs_of_followers())}
+
+
+class SeededCalls(RandomCalls):
+    """RandomCalls that draws from a random.Random instead of from Hypothesis."""
+
+    def _one_of(self, choices):
+        return self._draw.choice(choices)
+
+    def _maybe(self, times=1, out_of=2):
+        return self._draw.randrange(out_of) < times

@@ -21,6 +21,7 @@ The glossary in docs/concepts.md defines terms such as run, round, holder and fo
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field
+from fractions import Fraction
 from math import inf
 from typing import NamedTuple
 
@@ -37,7 +38,13 @@ QUEUE_RATE = {"metered": (2, 930)}
 # The task "derived" builds its dedup id and its concurrency key from its argument,
 # using these templates.
 DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
+# The task "shared" does the same for its share, which has the weight 2.
+DERIVED_SHARE_KEY, DERIVED_SHARE_WEIGHT = "share{}", 2
+# Every loop iterates over range(LOOP_LENGTH).
+LOOP_LENGTH, LOOP_BATCH_SIZE = 7, 3
 
+# The number of rounds of turns by which one share may get ahead of another.
+MAX_LEAD = 2
 UNFINISHED_STATUSES = ("pending", "running")
 # Maps a job's status to the exception that is raised when its result is requested.
 RESULT_ERRORS_BY_STATUS = {
@@ -78,6 +85,13 @@ class Limit(NamedTuple):
     per: int | None = None
 
 
+class Turn(NamedTuple):
+    """A job's place in a fair order: a call of give_turns(), and the rounds of turns before it."""
+
+    sweep: int
+    rounds: Fraction
+
+
 @dataclass
 class Job:
     """The state of one job. driver.py compares most fields with the real database row."""
@@ -87,7 +101,7 @@ class Job:
     arg: object  # A number. It arrives as it was given, whether it is an int or a Decimal.
     queue: str
     priority: int
-    run_at: int
+    run_at: int  # The time at which the job is really due, whatever its turn.
     max_attempts: int
     group: str | None
     meta: dict
@@ -106,6 +120,18 @@ class Job:
     has_started: bool = False
     finished_at: int | None = None
     awaits_retry: bool = False
+
+    # Maps the name of each loop to the number of items that are stored as done.
+    loops: dict = field(default_factory=dict)
+    # A wait is ("sleep", name) or ("signal", name). It is open, and has a wake time, from
+    # when a run reaches it until a run gets past it.
+    open_waits: dict = field(default_factory=dict)
+    passed_waits: set = field(default_factory=set)
+    signals: dict = field(default_factory=dict)  # Maps names to values.
+
+    share: str | None = None
+    share_weight: int | None = None
+    turn: Turn | None = field(default=None, compare=False)
 
     # Deduplication state.
     dedup_id: str | None = None
@@ -147,6 +173,10 @@ class Job:
         return next((limit.key for limit in self.limits if limit.per is None), None)
 
     @property
+    def lane(self):
+        return self.queue, self.priority
+
+    @property
     def claim_order(self):
         # sorted() is stable and Model.jobs is in creation order, so the oldest job wins ties.
         return -self.priority, self.run_at, self.has_rate_or_multiple_limits
@@ -166,13 +196,17 @@ class Model:
         self.vendor = vendor
         self.now = 0
         self.jobs = {}  # Maps name to Job, in creation order.
-        self.paused = set()
+        self.pause_ends = {}  # Maps each queue to the end of its last pause.
+        self.sweeps = 0
         # Has one (key, period, time) entry for each time that a claim used up part of a
         # rate limit.
         self.rate_usage = []
         # Maps (job name, claim count) to the worker's token, for each run that its
         # worker has not ended yet. This includes runs that have lost their lease.
         self.runs = {}
+        # Maps each run whose task got JobSuspended to the wait that raised it, or to
+        # None if a loop did.
+        self.suspended_runs = {}
         self.in_transaction = False
 
     def apply(self, call):
@@ -191,11 +225,11 @@ class Model:
         If `commit` is False, all of their changes are rolled back.
         """
         saved_jobs, was_in_transaction = deepcopy(self.jobs), self.in_transaction
-        paused, self.in_transaction = set(self.paused), True
+        pause_ends, self.in_transaction = dict(self.pause_ends), True
         results = [self.apply(call) for call in calls]
         self.in_transaction = was_in_transaction
         if not commit:
-            self.jobs, self.paused = saved_jobs, paused
+            self.jobs, self.pause_ends = saved_jobs, pause_ends
         return results
 
     # --- Dispatching (tasks.md, options.md, dedup.md)
@@ -283,7 +317,7 @@ class Model:
     def _new_job(
         self, name, task="plain", arg=0, queue="default", priority=0, delay=0, run_at=None,
         group=None, max_attempts=1, meta=None, timeout=None, expires=None, expires_at=None,
-        dedup=None, concurrency=(), supersedes=False, rate=(),
+        dedup=None, concurrency=(), supersedes=False, rate=(), share=None,
         after=(), even_if_failed=False, after_group=None,
     ):  # fmt: skip
         """Build a Job from dispatch options, without adding it to the queue."""
@@ -301,6 +335,10 @@ class Model:
             after=list(dict.fromkeys(after)), awaits_jobs=bool(after),
             even_if_failed=even_if_failed, after_group=after_group,
         )  # fmt: skip
+        if task == "shared":
+            share = share or (DERIVED_SHARE_KEY.format(arg), DERIVED_SHARE_WEIGHT)
+        if share:
+            job.share, job.share_weight = share
         if dedup:
             job.dedup_id, job.dedup_ttl = dedup["id"], dedup.get("ttl")
             job.dedup_until = job.dedup_ttl and self.now + job.dedup_ttl
@@ -357,9 +395,12 @@ class Model:
         if replace and holder.status == "pending":
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
+            if postpone or holder.open_waits:
+                holder.run_at, holder.turn = new.run_at, None
+            if (holder.share, holder.share_weight) != (new.share, new.share_weight):
+                holder.turn = None
+            holder.share, holder.share_weight = new.share, new.share_weight
             self._set_argument(holder, new.arg)
-            if postpone:
-                holder.run_at = new.run_at
             if self._expires_before(holder, holder.run_at):
                 raise ExpectedError("ValueError")
         if rerun and holder.status == "running":
@@ -377,7 +418,8 @@ class Model:
 
     def _set_argument(self, job, arg):
         job.arg = arg
-        if job.steps:  # The stored steps belong to the old argument, so discard them.
+        # The work of earlier runs belongs to the old argument, so discard it.
+        if job.steps or job.loops or job.open_waits or job.passed_waits:
             self._reset_round(job)
 
     def _supersede(self, new):
@@ -522,13 +564,17 @@ class Model:
 
         def updated_copy(job):
             new = deepcopy(job)
-            vars(new).update(values)
-            if delay is not None:
-                new.run_at = self.now + delay if delay else min(self.now, job.run_at)
             if arg not in (None, job.arg):
+                if job.open_waits:  # The wait is discarded, and so is its wake time.
+                    new.run_at = min(self.now, job.run_at)
                 self._set_argument(new, arg)
                 if job.task == "derived":
                     _update_derived_keys(new, job.arg)
+                if job.share == DERIVED_SHARE_KEY.format(job.arg):
+                    new.share = DERIVED_SHARE_KEY.format(arg)
+            vars(new).update(values)
+            if delay is not None:
+                new.run_at = self.now + delay if delay else min(self.now, job.run_at)
             if queue not in (None, job.queue):
                 job_limits = [
                     limit for limit in new.limits if limit.key != f"queue:{job.queue}"
@@ -538,6 +584,8 @@ class Model:
                     queue,
                     _with_queue_limits(job_limits, queue, has_no_key),
                 )
+            if (new.lane, new.share, new.run_at) != (job.lane, job.share, job.run_at):
+                new.turn = None
             return new
 
         def change(job):
@@ -623,14 +671,21 @@ class Model:
                     self._delete(job)
         return dict(removed)
 
-    def pause(self, queue):
-        was_paused = queue in self.paused
-        self.paused.add(queue)
-        return not was_paused
+    @property
+    def paused(self):
+        return {queue for queue, end in self.pause_ends.items() if end > self.now}
+
+    def pause(self, queue, seconds=inf, until=None):
+        """Pause a queue or extend its pause, and return whether that changed anything."""
+        end = self.now + seconds if until is None else until
+        if end <= max(self.now, self.pause_ends.get(queue, 0)):
+            return False
+        self.pause_ends[queue] = end
+        return True
 
     def resume(self, queue):
         was_paused = queue in self.paused
-        self.paused.discard(queue)
+        self.pause_ends.pop(queue, None)
         return was_paused
 
     # --- Job instance methods and status queries
@@ -675,7 +730,7 @@ class Model:
             return {job.status if job else "gone"}
         if job.status == "running":
             lease_has_expired = job.lease_ends <= self.now
-            return _truthy_names(
+            return self._long_work_causes(job) | _truthy_names(
                 running=not lease_has_expired,
                 lease_past=lease_has_expired,
                 cancel_requested=job.cancel_requested,
@@ -685,11 +740,25 @@ class Model:
         if self._has_expired(job):
             return {"expired"}
         causes = self._blocking_causes(job)
-        if not causes:
+        if not causes and job.share:
+            causes = {"takes_turns"}
+        elif not causes:
             ready = self._ready_jobs([job.queue], job.suspect)
             causes = {"next" if ready[0] is job else "behind"}
+        if job.run_at in self._unfinished_waits(job).values():
+            causes.discard("due_later")  # The wait explains the due time.
+        causes |= self._long_work_causes(job)
         can_expire = job.expires_at is not None and not job.has_started
         return causes | _truthy_names(runs_alone=job.suspect, expires=can_expire)
+
+    def _long_work_causes(self, job):
+        waits = self._unfinished_waits(job) if job.status == "pending" else {}
+        return _truthy_names(
+            sleeping=any(kind == "sleep" for kind, _ in waits),
+            awaits_signal=any(kind == "signal" for kind, _ in waits),
+            in_loop=any(done < LOOP_LENGTH for done in job.loops.values()),
+            signal_stored=_unreceived_signals(job),
+        )
 
     def _blocking_causes(self, job):
         """Return the kinds of the causes that prevent workers from claiming a pending job."""
@@ -725,8 +794,16 @@ class Model:
                 self._recover_from_lost_worker(job, alone=job.suspect)
         self._cancel_expired(self.jobs.values())
         runs, chosen = set(), self._get_jobs({name for name, _ in started or ()})
-        for job in self._ready_jobs(queues, alone):
+        ready = self._ready_jobs(queues, alone)
+        left = (
+            []
+            if started is None
+            else [j for j in ready if j not in chosen and not j.limits]
+        )
+        for job in ready:
             if len(runs) == limit or self._full_limits(job):
+                continue
+            if any(_must_wait_for_turn(job, other) for other in left):
                 continue
             if (
                 started is None
@@ -761,7 +838,7 @@ class Model:
             has_older = any(
                 candidate.has_rate_or_multiple_limits
                 == other.has_rate_or_multiple_limits
-                and candidate.run_at < job.run_at
+                and (candidate.run_at < job.run_at or candidate.turn)
                 for candidate in self.jobs.values()
                 if candidate.status == "pending" and self._full_limits(candidate)
                 if (candidate.queue, candidate.priority)
@@ -770,17 +847,22 @@ class Model:
             may_overtake = is_other_category and (limit > 1 or has_older)
             if is_competing and may_overtake and other.priority == job.priority:
                 return True
+            takes_place = len(chosen) == limit or shared_limits(other.limits)
+            if takes_place and _may_pass_by_turn(other, job):
+                return True
         # The job may have to wait behind an earlier job with the same key, if that job
         # is blocked by a smaller limit or needs another process (only one of the two is
         # a suspect).
         jobs = sorted(self.jobs.values(), key=lambda candidate: candidate.claim_order)
+        earlier = jobs[: jobs.index(job)]
+        earlier += [other for other in jobs if _may_pass_by_turn(other, job)]
         return any(
             shared_limits(
                 self._full_limits(candidate)
                 if candidate.suspect == job.suspect
                 else candidate.limits
             )
-            for candidate in jobs[: jobs.index(job)]
+            for candidate in earlier
             if candidate.status == "pending" and candidate.queue == job.queue
         )
 
@@ -835,6 +917,31 @@ class Model:
         self.runs[job.name, job.claims] = token
         return job.name, job.claims
 
+    # --- Fair shares (shares.md)
+
+    def give_turns(self):
+        """Put the due jobs that have a share in a fair order, as a worker's sweep does.
+
+        Only the order of claims changes. A round has as many turns of each share as its
+        weight. The order within a round is unspecified, so the model only bounds it: see
+        _may_pass_by_turn() and _must_wait_for_turn().
+        """
+        self.sweeps += 1
+        due = [
+            job
+            for job in self.jobs.values()
+            if job.status == "pending" and job.run_at <= self.now
+            if not (job.awaits_jobs or job.after_group or job.suspect)
+        ]
+        # Beside jobs without a share or with limits, fairness takes several sweeps.
+        mixed_lanes = {job.lane for job in due if job.limits or not job.share}
+        rounds = Counter()
+        for job in sorted(due, key=lambda job: job.run_at):
+            if job.share:
+                job.turn = Turn(self.sweeps, rounds[job.lane, job.share])
+            if job.lane not in mixed_lanes:
+                rounds[job.lane, job.share] += Fraction(1, job.share_weight)
+
     # --- Running jobs. A `run` is (job name, claim count). A run can only write to its
     # job while it holds the lease.
 
@@ -847,6 +954,11 @@ class Model:
         if job and job.status == "running" and job.claims == run[1]:
             return job if job.lease_ends - SAFETY_BUFFER > self.now else None
         return None
+
+    def _get_leased_job_or_abort(self, run):
+        if not (job := self._get_leased_job(run)):
+            raise ExpectedError("JobRunAborted")
+        return job
 
     def renew(self, token):
         """Extend the leases of the jobs claimed with this token, unless they are already lost."""
@@ -871,15 +983,15 @@ class Model:
         return job is not None
 
     def record_step(self, run, step):
-        if not (job := self._get_leased_job(run)):
-            raise ExpectedError("JobRunAborted")
+        job = self._get_leased_job_or_abort(run)
         job.steps.add(step)
         _reset_crash_tracking(job)
 
     def settle(self, outcomes):
         """Record how runs ended, and return "written" or "lost" (lease lost) for each.
 
-        Each item of `outcomes` is (run, name of the Outcome class, value).
+        Each item of `outcomes` is (run, name of the Outcome class, value). The name
+        "Suspended" stands for the outcome of a run in `suspended_runs`.
         """
         unfinished = [job for job in self.jobs.values() if job.status == "running"]
         results = [self._settle(*outcome) for outcome in outcomes]
@@ -908,6 +1020,8 @@ class Model:
         del self.runs[run]
         if not (job := self._get_leased_job(run)):
             return "lost"
+        if outcome == "Suspended":
+            outcome, value = self._get_suspension_outcome(job, self.suspended_runs[run])
         job.attempts += outcome in ("Succeeded", "Failed", "RetryLater")
         job.errors += outcome in ("Failed", "RetryLater")
         if outcome == "Succeeded":
@@ -991,7 +1105,90 @@ class Model:
             self._finish(job, status)
         else:
             job.status = "pending"
-            job.run_at = job.run_at if delay is None else self.now + delay
+            if delay is not None:
+                job.run_at, job.turn = self.now + delay, None
+
+    # --- Loops, sleeps and signals (long_work.md). A run that is "suspended" keeps its
+    # lease until it is settled.
+
+    def context_each(self, run, name, count=LOOP_LENGTH, then="shutdown"):
+        """Continue a loop, and return the items that this call finishes.
+
+        After `count` items, `then` interrupts the loop: the worker's "shutdown", or an
+        "error" or a "kill" during the next item.
+        """
+        job = self._get_leased_job_or_abort(run)
+        start = job.loops.get(name, 0)
+        end = stored = min(start + count, LOOP_LENGTH)
+        if end < LOOP_LENGTH and then == "kill":
+            stored -= count % LOOP_BATCH_SIZE  # The unfinished batch will be repeated.
+        if end < LOOP_LENGTH and then == "shutdown":
+            self.suspended_runs[run] = None
+        if stored != job.loops.get(name):
+            job.loops[name] = stored
+            job.progress = {"done": stored, "total": LOOP_LENGTH, "text": name}
+            _reset_crash_tracking(job)
+        return list(range(start, end))
+
+    def context_sleep(self, run, name, seconds=None, until=None):
+        """Return "passed" if the sleep is over, and otherwise "suspended"."""
+        is_over = self._pass_or_suspend(run, ("sleep", name), seconds, until)
+        return "passed" if is_over else "suspended"
+
+    def context_wait_for(self, run, name, seconds=None, until=None):
+        """Return the signal's value, "timed out" or "suspended"."""
+        if not self._pass_or_suspend(run, ("signal", name), seconds, until):
+            return "suspended"
+        return self.jobs[run[0]].signals.get(name, "timed out")
+
+    def _pass_or_suspend(self, run, wait, seconds, until):
+        """Return whether the wait is over. The first run to reach it sets its wake time."""
+        job = self._get_leased_job_or_abort(run)
+        if wait in job.passed_waits:
+            return True
+        if wait not in job.open_waits:
+            job.open_waits[wait] = self.now + seconds if until is None else until
+            _reset_crash_tracking(job)
+        if wait in self._unfinished_waits(job):
+            self.suspended_runs[run] = wait
+            return False
+        del job.open_waits[wait]
+        job.passed_waits.add(wait)
+        _reset_crash_tracking(job)
+        return True
+
+    def _unfinished_waits(self, job):
+        """Return the open waits that a run couldn't get past now, with their wake times."""
+        return {
+            wait: wake_at
+            for wait, wake_at in job.open_waits.items()
+            if wake_at > self.now and not _has_signal(job, wait)
+        }
+
+    def _get_suspension_outcome(self, job, wait):
+        if wait is None:
+            return "Released", "stopped"
+        if _has_signal(job, wait):  # The signal came just as the job went to sleep.
+            return "Snoozed", 0
+        return "Snoozed", job.open_waits[wait] - self.now
+
+    def job_signal(self, job, name, value=None):
+        """Send a signal, and return False if the job already has one of this name.
+
+        A signal that comes after the timeout still counts, until a run has timed out.
+        """
+        job, wait = self.jobs.get(job), ("signal", name)
+        if job and name in job.signals:
+            return False
+        will_run = (
+            job and job.status in UNFINISHED_STATUSES and not self._has_expired(job)
+        )
+        if not will_run or wait in job.passed_waits:
+            raise ExpectedError("SignalRefused")
+        job.signals[name] = value
+        if job.status == "pending" and wait in job.open_waits:
+            job.run_at = min(job.run_at, self.now)
+        return True
 
     # --- Followers and groups (jobs.md)
 
@@ -1119,13 +1316,16 @@ class Model:
     def _start_round(self, job):
         """Make the job pending again with a fresh set of attempts, for a retry or a rerun."""
         self._reset_round(job)
-        job.status, job.run_at = "pending", self.now
+        job.status, job.run_at, job.turn = "pending", self.now, None
         job.arg = job.arg if job.next_arg is None else job.next_arg
         job.finished_at = job.expires_at = job.next_arg = job.superseded_by = None
         job.rerun = job.cancel_requested = job.cancelled_for_predecessor = False
 
     def _reset_round(self, job):
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
+        # A signal that no run has received is kept for the new round.
+        job.signals = _unreceived_signals(job)
+        job.loops, job.open_waits, job.passed_waits = {}, {}, set()
         job.result = job.progress = job.redelivered = None
         job.awaits_retry = False
         _reset_crash_tracking(job)
@@ -1133,6 +1333,38 @@ class Model:
 
 def _reset_crash_tracking(job):
     job.recoveries, job.lost_alone, job.suspect = 0, 0, False
+
+
+def _unreceived_signals(job):
+    return {
+        name: value
+        for name, value in job.signals.items()
+        if ("signal", name) not in job.passed_waits
+    }
+
+
+def _may_pass_by_turn(job, other):
+    """Return whether the job's turn may put it ahead of `other`, which was due first."""
+    if job.turn is None or job.lane != other.lane:
+        return False
+    # The jobs of a share stay in order, unless different limits may hold them back.
+    are_alike = (job.share, job.limits) == (other.share, other.limits)
+    return not (are_alike and other.turn and other.turn.sweep == job.turn.sweep)
+
+
+def _must_wait_for_turn(job, other):
+    """Return whether the job's turn comes after that of `other`, whichever was due first."""
+    return (
+        job.turn
+        and other.turn
+        and (job.lane, job.turn.sweep) == (other.lane, other.turn.sweep)
+        and job.turn.rounds > other.turn.rounds + MAX_LEAD
+    )
+
+
+def _has_signal(job, wait):
+    kind, name = wait
+    return kind == "signal" and name in job.signals
 
 
 def _follows(follower, job):

@@ -316,6 +316,142 @@ def _limits():
         )
 
 
+def _signals():
+    """Yield scenarios in which a signal reaches job 1 before, during or after its wait."""
+
+    def wait(claims):
+        return call("context_wait_for", run=(1, claims), name="a", seconds=930)
+
+    signal = call("job_signal", job=1, name="a", value=1)
+    suspend = settle(1, "Suspended")
+    setups = _setups_by_state(dispatch(1, dedup={"id": "a"}))
+    suspended = [*setups["running"], wait(1)]
+    waiting = [*suspended, suspend]
+    overdue = [*waiting, call("sleep", seconds=900)]
+    replaying = [*waiting, call("run_now", jobs=[1]), claim(2)]
+    other_signals = {
+        "signal": call("job_signal", job=1, name="a", value=2),
+        "other_signal": call("job_signal", job=1, name="b", value=2),
+    }
+    while_pending = (
+        COMPETING_CALLS["pending"]
+        | other_signals
+        | {
+            "new_arg": call("change", jobs=[1], arg=7),
+            "replace": _duplicate(9, "replace"),
+            "run_now": call("run_now", jobs=[1]),
+        }
+    )
+    while_running = COMPETING_CALLS["running"] | other_signals
+    # Maps each state to its setup and the calls that compete with the signal.
+    states = {
+        "pending": (setups["pending"], while_pending),
+        "running": (setups["running"], while_running | {"wait": wait(1)}),
+        "suspended": (suspended, while_running | {"suspend": suspend}),
+        "rerun": ([*suspended, _duplicate(2, "rerun")], {"suspend": suspend}),
+        "lost": ([*suspended, call("sleep", seconds=3600)], {"claim": claim()}),
+        "waiting": (waiting, while_pending),
+        "replaying": (replaying, {"wait": wait(2)}),
+        "overdue": (overdue, {"claim": claim()}),
+        "woken": ([*overdue, claim(2)], {"timeout": wait(2)}),
+        "cancelled": (
+            [*waiting, call("cancel", jobs=[1]), call("sleep", seconds=3600)],
+            COMPETING_CALLS["finished"],
+        ),
+        "fleeting": ([dispatch(1, task="fleeting"), claim(1)], {"success": settle(1)}),
+    }
+    for state, (setup, competing_calls) in states.items():
+        for name, competing_call in competing_calls.items():
+            yield f"{state}-{name}", Scenario(setup, signal, competing_call)
+            if name in ("wait", "suspend", "timeout", "signal"):
+                rollback = atomic(signal, commit=False)
+                yield (
+                    f"{state}-{name}-rollback",
+                    Scenario(setup, rollback, competing_call),
+                )
+
+
+def _sleeps():
+    """Yield scenarios in which job 1 is changed as it goes to sleep, or during the sleep."""
+    running = [dispatch(1, dedup={"id": "a"}, concurrency=[("k", 1)]), claim(1)]
+    sleep = call("context_sleep", run=(1, 1), name="a", seconds=930)
+    states = {
+        "running": (running, sleep),
+        "suspended": ([*running, sleep], settle(1, "Suspended")),
+        "overdue": (
+            [*running, sleep, settle(1, "Suspended"), call("sleep", seconds=900)],
+            claim(),
+        ),
+    }
+    actions = {
+        "cancel": call("cancel", jobs=[1]),
+        "force_release": call("force_release", jobs=[1]),
+        "new_arg": call("change", jobs=[1], arg=7),
+        "replace": _duplicate(8, "replace"),
+        "rerun": _duplicate(8, "rerun"),
+        "supersedes": _superseding_dispatch(8),
+    }
+    for (state, (setup, worker_call)), name in product(states.items(), actions):
+        yield f"{state}-{name}", Scenario(setup, actions[name], worker_call)
+
+
+def _pauses():
+    def pause(**end):
+        return call("pause", queue="default", **end)
+
+    states = {
+        "new": [dispatch(1)],
+        "paused": [dispatch(1), pause(seconds=150)],
+        "ended": [dispatch(1), pause(seconds=30)],
+    }
+    competing_calls = {
+        "longer": pause(seconds=3630),
+        "endless": pause(),
+        "resume": call("resume", queue="default"),
+        "claim": claim(),
+    }
+    for state, (name, competing_call) in product(states, competing_calls.items()):
+        yield (
+            f"{state}-{name}",
+            Scenario(states[state], pause(seconds=930), competing_call),
+        )
+
+
+def _shares():
+    """Yield scenarios in which job 1 changes while a sweep gives it a turn, or moves its turn."""
+    sweep = call("give_turns")
+    competing_calls = COMPETING_CALLS["pending"] | {
+        "new_share": call("change", jobs=[1], arg=7),
+        "earlier": call("change", jobs=[1], run_at=-150),
+        "priority": call("change", jobs=[1], priority=1),
+        "postpone": _duplicate(9, "postpone", task="shared"),
+        "sweep": sweep,
+    }
+    limits = {
+        "free": {},
+        "key": {"concurrency": [("k", 1)]},
+        "rate": {"rate": [("r", 1, 930)]},
+    }
+    for kind, limit in limits.items():
+        waiting = [
+            dispatch(1, task="shared", dedup={"id": "a"}, **limit),
+            dispatch(2, task="shared", **limit),
+            dispatch(3, share=("t", 1), **limit),
+        ]
+        states = {
+            "first": waiting,
+            "again": [*waiting, sweep, dispatch(4, task="shared", run_at=-90, **limit)],
+        }
+        if limit:
+            blocked = [dispatch(5, **limit), *waiting, claim(5), claim(6)]
+            yield f"{kind}-blocked-success", Scenario(blocked, settle(5), sweep)
+        for state, (name, competing_call) in product(states, competing_calls.items()):
+            yield (
+                f"{kind}-{state}-{name}",
+                Scenario(states[state], competing_call, sweep),
+            )
+
+
 def _batches():
     def batch(first, ids, rule):
         specs = [
@@ -368,8 +504,18 @@ def _transactions():
 
 def _all_scenarios():
     """Yield (name, scenario). Each name starts with the name of the function that built it."""
-    families = [_dedup, _keys, _supersedes, _actions, _chains, _followers]
-    for family in [*families, _resume, _expiry, _limits, _batches, _transactions]:
+    families = [_dedup, _keys, _supersedes, _actions, _chains, _followers, _resume]
+    families += [
+        _expiry,
+        _limits,
+        _signals,
+        _sleeps,
+        _pauses,
+        _shares,
+        _batches,
+        _transactions,
+    ]
+    for family in families:
         for name, scenario in family():
             name = f"{family.__name__.strip('_')}-{name}"
             yield name, scenario

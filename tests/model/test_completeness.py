@@ -13,6 +13,7 @@ from django_leasequeue.jobs.causes import CauseKind
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.states import StepKind
 from tests.model import random_calls, reference
 from tests.model.driver import Driver
 from tests.model.reference import Model
@@ -122,6 +123,13 @@ def test_every_dispatch_option_is_modelled_and_generated():
 def test_every_change_option_is_generated():
     options = get_parameter_names(JobQuerySet.change) - {"self"}
     assert not get_unmodelled_names(options, random_calls.CHANGE_VALUES)
+
+
+def test_every_step_kind_is_modelled():
+    operations = {"loop": "each", "sleep": "sleep", "signal": "wait_for"}
+    assert {
+        f"context_{operations.get(kind.value)}" for kind in StepKind
+    } <= get_public_methods(Model)
 
 
 def test_every_outcome_is_modelled_and_generated():

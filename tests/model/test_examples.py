@@ -13,6 +13,15 @@ from tests.model.reference import Model, call
 
 CONCURRENCY = [("k", 1)]
 CLAIM = call("claim", token=1, queues=["default"])
+SIGNAL = call("job_signal", job=1, name="a", value=7)
+
+
+def wait_for(claims):
+    return call("context_wait_for", run=(1, claims), name="a", seconds=930)
+
+
+def suspend(claims):
+    return call("settle", outcomes=[((1, claims), "Suspended", None)])
 
 
 @pytest.fixture
@@ -140,6 +149,131 @@ def test_claim_starts_with_longest_waiting_job_category(step):
     step(call("dispatch", name=3))
     step(call("dispatch", name=4, rate=[("s", 1, 930)]))
     assert step(call("claim", token=2, queues=["default"])) == {(4, 1)}
+
+
+@pytest.mark.parametrize(
+    ("then", "repeated"), [("shutdown", []), ("error", []), ("kill", [3])]
+)
+def test_interrupted_loop_continues(step, then, repeated):
+    step(call("dispatch", name=1))
+    step(CLAIM)
+    assert step(call("context_each", run=(1, 1), name="a", count=4, then=then)) == [
+        0,
+        1,
+        2,
+        3,
+    ]
+    step(suspend(1) if then == "shutdown" else call("force_release", jobs=[1]))
+    assert step(call("why", job=1)) == {"next", "in_loop"}
+    step(CLAIM)
+    assert step(call("context_each", run=(1, 2), name="a")) == [*repeated, 4, 5, 6]
+
+
+def test_early_run_neither_ends_nor_prolongs_a_sleep(step):
+    def sleep(claims):
+        assert step(CLAIM) == {(1, claims)}
+        return step(call("context_sleep", run=(1, claims), name="a", seconds=930))
+
+    step(call("dispatch", name=1))
+    assert sleep(1) == "suspended"
+    step(suspend(1))
+    step(call("run_now", jobs=[1]))
+    assert sleep(2) == "suspended"
+    step(suspend(2))
+    step(SIGNAL)
+    assert step(call("why", job=1)) == {"sleeping", "signal_stored"}
+    step(call("sleep", seconds=420))
+    assert sleep(3) == "passed"
+
+
+@pytest.mark.parametrize(
+    "calls", [[SIGNAL, suspend(1)], [suspend(1), SIGNAL]], ids=["running", "waiting"]
+)
+def test_signal_wakes_the_job_and_is_replayed(step, calls):
+    for call_ in (call("dispatch", name=1), CLAIM, wait_for(1), *calls):
+        step(call_)
+    assert step(CLAIM) == {(1, 2)}
+    assert step(wait_for(2)) == 7
+    assert step(call("job_signal", job=1, name="a", value=8)) is False
+    assert step(wait_for(2)) == 7
+
+
+def test_signal_is_kept_across_rounds_until_received(step):
+    def start_new_round(claims):
+        step(call("settle", outcomes=[((1, claims), "Failed", None)]))
+        step(call("retry", jobs=[1]))
+        step(CLAIM)
+
+    for call_ in (call("dispatch", name=1), SIGNAL, CLAIM):
+        step(call_)
+    start_new_round(1)
+    step(call("record_step", run=(1, 2), step="a"))  # Deletes the old round's steps.
+    assert step(wait_for(2)) == 7
+    start_new_round(2)
+    assert step(wait_for(3)) == "suspended"
+
+
+def test_signal_to_expired_job_is_refused(step):
+    step(call("dispatch", name=1, expires=30))
+    assert step(SIGNAL) == ("raises", "SignalRefused")
+
+
+def test_signal_is_deleted_with_job_without_retention(step):
+    for call_ in (call("dispatch", name=1, task="fleeting"), CLAIM, SIGNAL):
+        step(call_)
+    step(call("settle", outcomes=[((1, 1), "Succeeded", 1)]))
+    assert step(SIGNAL) == ("raises", "SignalRefused")
+
+
+def test_new_argument_keeps_attempts_of_job_with_only_a_signal(step):
+    for call_ in (call("dispatch", name=1), CLAIM, SIGNAL):
+        step(call_)
+    step(call("settle", outcomes=[((1, 1), "RetryLater", 930)]))
+    step(call("change", jobs=[1], arg=1))
+    assert step(call("why", job=1)) == {"retry_later", "signal_stored"}
+
+
+@pytest.mark.parametrize(
+    ("calls", "cause"),
+    [
+        ([call("change", jobs=[1], arg=1)], "next"),
+        ([call("dispatch", name=2, arg=1, dedup={"id": "a", "replace": True})], "next"),
+        ([call("change", jobs=[1], arg=1, run_at=1050)], "due_later"),
+        (
+            [
+                call("run_now", jobs=[1]),
+                call("dispatch", name=2),
+                call("change", jobs=[1], arg=1),
+            ],
+            "next",
+        ),
+    ],
+    ids=["change", "replace", "run_at_is_wake_time", "already_due"],
+)
+def test_new_argument_discards_a_wait(step, calls, cause):
+    step(call("dispatch", name=1, dedup={"id": "a"}))
+    for call_ in (CLAIM, wait_for(1), suspend(1), *calls):
+        step(call_)
+    assert step(call("why", job=1)) == {cause}
+
+
+def test_timed_pause_is_extended_but_never_shortened(step):
+    step(call("dispatch", name=1))
+    assert step(call("pause", queue="default", seconds=90)) is True
+    assert step(call("pause", queue="default", until=270)) is True
+    assert step(call("pause", queue="default", seconds=30)) is False
+    assert step(CLAIM) == set()
+    assert step(CLAIM) == {(1, 1)}
+    assert step(call("resume", queue="default")) is False
+
+
+def test_shares_start_jobs_in_proportion_to_their_weights(step):
+    for names, share in [(range(10, 16), ("s", 1)), (range(20, 26), ("t", 2))]:
+        step(call("dispatch_many", specs=[{"name": n, "share": share} for n in names]))
+    step(call("give_turns"))
+    started = step(call("claim", token=1, queues=["default"], limit=6))
+    assert {name for name, _ in started} == {10, 11, 20, 21, 22, 23}
+    assert step(call("why", job=12)) == {"takes_turns"}
 
 
 def test_model_mismatch_is_detected_and_shrunk(monkeypatch):

@@ -37,6 +37,9 @@ DEFAULT_SCENARIOS = [
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
     "followers-last_predecessor-cancel",
+    "signals-running-wait",
+    "signals-suspended-suspend-atomic",
+    "signals-woken-timeout",
     "transactions-running-cancel_rerun-success",
 ]
 

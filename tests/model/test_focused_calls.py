@@ -1,0 +1,77 @@
+"""Make random calls that focus on one feature, and compare the queue with the model.
+
+The calls of test_machine.py rarely give a job the several runs and rounds that long work
+needs, or a share the backlog that shows whether turns are fair.
+"""
+
+import random
+from contextlib import contextmanager
+from itertools import count
+
+import pytest
+
+from tests.model.comparison import Comparison
+from tests.model.random_calls import FEATURES, SeededCalls
+from tests.model.reference import call
+from tests.model.shrinking import shrink
+from tests.support.helpers import REPEAT_FACTOR
+
+SEEDS = [1] if REPEAT_FACTOR == 1 else range(15 * REPEAT_FACTOR)
+LONG_WORK_WEIGHTS = {
+    "claim": 16, "claim_job": 3, "settle": 16, "release": 3, "record_step": 2,
+    "context_each": 10, "context_sleep": 10, "context_wait_for": 20, "job_signal": 5,
+    "dispatch": 2, "atomic": 1, "sleep": 1, "change": 6, "run_now": 2, "cancel": 1,
+    "retry": 8, "resume_jobs": 2, "force_release": 1, "resume": 10,
+}  # fmt: skip
+SHARE_WEIGHTS = {
+    "dispatch": 8, "dispatch_many": 4, "give_turns": 14, "claim": 10, "settle": 8,
+    "release": 2, "change": 5, "run_now": 1, "cancel": 2, "retry": 4, "resume_jobs": 4,
+}  # fmt: skip
+
+
+@contextmanager
+def shrinking_comparison():
+    comparison = Comparison()
+    try:
+        yield comparison
+    except AssertionError as error:
+        raise shrink(comparison.calls, seconds=20) or error from None
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    ("features", "weights"),
+    [(["waits", "loops", "dedup"], LONG_WORK_WEIGHTS), (["shares"], SHARE_WEIGHTS)],
+    ids=["long_work", "shares"],
+)
+def test_feature_with_two_others(features, weights, seed):
+    rng = random.Random(seed)
+    calls = SeededCalls([*features, *rng.sample(list(FEATURES), 2)])
+    with shrinking_comparison() as comparison:
+        for _ in range(40):
+            comparison.step(calls.draw_call(rng, comparison.model, weights))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_backlogs_take_turns(seed):
+    rng, names = random.Random(seed), count(1)
+    shares = [("s", 1), ("t", 1), ("u", 2), ("v", 3)]
+    with shrinking_comparison() as comparison:
+        for token in range(1, 9):
+            share = rng.choice(shares)
+            backlog = [
+                job.name
+                for job in comparison.model.jobs.values()
+                if job.status == "pending" and job.share == share[0]
+            ]
+            if backlog and rng.random() < 0.5:
+                change = call("cancel", jobs=backlog[: rng.randint(1, len(backlog))])
+            else:
+                size = rng.choice([1, 8, 16])
+                specs = [{"name": next(names), "share": share} for _ in range(size)]
+                change = call("dispatch_many", specs=specs)
+            claim = call(
+                "claim", token=token, queues=["default"], limit=rng.randint(1, 6)
+            )
+            for call_ in (change, call("give_turns"), claim):
+                comparison.step(call_, compare=False)
