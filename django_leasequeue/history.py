@@ -192,11 +192,11 @@ def build_timeline(
     for event_group in (
         _iter_dispatch_events(job, now),
         _iter_stored_events(job),
-        _iter_claim_events(job, now),
+        _iter_claim_events(job, step_rows, now),
         _iter_failure_events(job),
         _iter_step_events(job, step_rows, format_result),
         _iter_progress_events(job),
-        _iter_final_status_events(job),
+        _iter_final_status_events(job, step_rows),
     ):
         previous_time = job.created_at
         for event in event_group:
@@ -473,12 +473,15 @@ class _RecordedClaim(NamedTuple):
     attempt: int | None
 
 
-def _iter_claim_events(job: Job, now: datetime) -> Iterator[Event]:
+def _iter_claim_events(
+    job: Job, step_rows: list[StepWithResultPrefix], now: datetime
+) -> Iterator[Event]:
     """Yield an event for each time a worker claimed the job, and one for its lease's expiry.
 
     Not all claims are recorded. The unrecorded ones are summarized in a single event.
     """
     claims_by_time = _get_recorded_claims(job)
+    _add_claims_after_waits(job, step_rows, claims_by_time)
     for at, claim in claims_by_time.items():
         params = {"worker": claim.worker, "attempt": claim.attempt}
         message_template = (
@@ -549,6 +552,26 @@ def _get_recorded_claims(job: Job) -> dict[datetime, _RecordedClaim]:
             attempt = job.attempts + (job.status == Status.RUNNING)
         claims_by_time[last] = _RecordedClaim(job.worker or None, attempt)
     return claims_by_time
+
+
+def _add_claims_after_waits(
+    job: Job,
+    step_rows: list[StepWithResultPrefix],
+    claims_by_time: dict[datetime, _RecordedClaim],
+) -> None:
+    """Add the claims that continued the job after a sleep or a wait for a signal.
+
+    Their times aren't stored, so each gets the time at which its run got past the wait.
+    """
+    waits = sorted(
+        (step.ended_at, step.recorded_at, _RecordedClaim(step.worker, step.attempt))
+        for step in step_rows
+        if step.wake_at and step.ended_at and step.ended_at > step.recorded_at
+    )
+    for ended_at, began_at, claim in waits:
+        is_known = any(began_at < at <= ended_at for at in claims_by_time)
+        if not is_known and len(claims_by_time) < job.claims:
+            claims_by_time[ended_at] = claim
 
 
 def _without_none_values(values: dict[str, Any]) -> dict[str, Any]:
@@ -779,7 +802,9 @@ def format_run_duration(seconds: float) -> str:
     )
 
 
-def _iter_final_status_events(job: Job) -> Iterator[Event]:
+def _iter_final_status_events(
+    job: Job, step_rows: list[StepWithResultPrefix]
+) -> Iterator[Event]:
     """Yield the event for a finished job's final status, unless `job.events` already has it."""
     if job.finished_at is None:
         return
@@ -794,6 +819,8 @@ def _iter_final_status_events(job: Job) -> Iterator[Event]:
     data = {"attempts": job.attempts, "max_attempts": job.max_attempts}
     if job.status == Status.SUCCEEDED:
         message_template = _("Succeeded after %(span)s.")
+        if job.claims > 1 and any(step.kind for step in step_rows):
+            message_template = _("Succeeded. Its last run took %(span)s.")
         yield Event(
             job.finished_at, Kind.SUCCEEDED, message_template % params, data=data
         )

@@ -38,6 +38,9 @@ from django_leasequeue.tasks import serialization
 logger = logging.getLogger("django_leasequeue.admin")
 _TITLE = _("Send signal")
 _FINISHED_MESSAGE = _("The job has finished, so it can't receive a signal.")
+_RESTARTED_MESSAGE = _(
+    "The signal was not sent, since the job was restarted after this form was opened."
+)
 
 
 class SignalForm(forms.Form):
@@ -151,11 +154,7 @@ class SignalPageAdmin(JobActionsAdmin):
         """Send the form's signal, and return the message for the user and its level."""
         name, value = form.cleaned_data["name"], form.cleaned_data["value"]
         if form.cleaned_data["round"] != job.round:
-            text = _(
-                "The signal was not sent, since the job was restarted after this form was "
-                "opened."
-            )
-            return text, messages.ERROR
+            return _RESTARTED_MESSAGE, messages.ERROR
         rows = Job.objects.using(router.db_for_write(Job))
         lookup = {**get_job_lookup_kwargs(job), "round": job.round}
 
@@ -169,6 +168,8 @@ class SignalPageAdmin(JobActionsAdmin):
             with dispatched_by(get_admin_user_label(request)):
                 is_sent = db.retry_transient(rows.db, RETRY_SECONDS, send_and_log)
         except SignalRefused as error:
+            if rows.filter(pk=job.pk, round__gt=job.round).exists():
+                return _RESTARTED_MESSAGE, messages.ERROR
             is_finished = job.status in FINAL
             return _FINISHED_MESSAGE if is_finished else str(error), messages.ERROR
         if not is_sent:

@@ -27,7 +27,11 @@ from django_leasequeue.jobs.step_reports import (
     has_open_steps_expression,
     load_open_steps,
 )
-from django_leasequeue.jobs.timed_workers import TimedWorkerStatus, get_timed_workers
+from django_leasequeue.jobs.timed_workers import (
+    TimedWorkerStatus,
+    filter_recent_timed_workers,
+    get_timed_workers,
+)
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import (
@@ -211,10 +215,9 @@ class JobDiagnostics:
 
 def get_diagnostics_annotations(rows: QuerySet[Job]) -> dict[str, Exists]:
     """Return the annotations that save JobDiagnostics the queries for unused features."""
-    timed_workers = db.get_model_from_same_app(rows.model, "TimedWorker")._base_manager
     return {
         "has_open_steps": has_open_steps_expression(),
-        "has_timed_workers": Exists(timed_workers.all()),
+        "has_timed_workers": Exists(filter_recent_timed_workers(rows.db)),
     }
 
 

@@ -73,6 +73,8 @@ def _get_signal_command(name: str, diagnostics: JobDiagnostics) -> str:
     # In the default database, the same id would be another job.
     if rows.db != router.db_for_write(rows.model):
         words += ["--database", rows.db]
+    if name.startswith("-"):
+        words.append("--")
     return shlex.join([*words, str(diagnostics.job.pk), name]) + " [VALUE]"
 
 

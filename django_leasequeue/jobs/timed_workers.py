@@ -76,11 +76,17 @@ class TimedWorkerStatus(NamedTuple):
         }
 
 
+def filter_recent_timed_workers(using: str) -> QuerySet[TimedWorker]:
+    """Return the rows of the timed workers that aren't forgotten yet."""
+    return _get_rows(using).filter(
+        last_started_at__gt=db.DatabaseNow(-_RETENTION_SECONDS)
+    )
+
+
 def get_timed_workers(using: str) -> list[TimedWorkerStatus]:
     """Return the recently started timed workers, latest first, but overdue ones last."""
     rows = (
-        _get_rows(using)
-        .filter(last_started_at__gt=db.DatabaseNow(-_RETENTION_SECONDS))
+        filter_recent_timed_workers(using)
         .annotate(now=DATABASE_NOW)
         .order_by("-last_started_at")
     )

@@ -73,7 +73,8 @@ def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
 
     This takes at most seven queries, plus one if the job has rate limits, plus two per
     concurrency key if it has several, plus one if it has an unfinished loop, sleep or
-    signal. All of them use an index, and none waits for a lock.
+    signal, plus one between the starts of a timed worker. All of them use an index, and
+    none waits for a lock.
     """
     diagnostics = load_job_diagnostics(rows, identity)
     if diagnostics is None:

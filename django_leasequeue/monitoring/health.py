@@ -43,6 +43,8 @@ MAX_PROBLEMS_PER_KIND = 100
 MAX_NAMED_LONG_RUNS = 5
 # Warn when a paused queue has this many pending jobs, or when a queue has this many blocked jobs.
 PAUSED_JOBS_THRESHOLD, BLOCKED_JOBS_THRESHOLD = 100, 1000
+# A timed pause of at most this length, with its extensions, causes no warning.
+_MAX_SHORT_PAUSE = timedelta(minutes=15)
 
 
 @dataclass(frozen=True, slots=True)
@@ -504,7 +506,9 @@ def _check_old_snapshot(
 def _check_paused_queues(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     for queue in (*snapshot.queues, *snapshot.held_back):
         count = queue.waiting + queue.blocked
-        if queue.paused and count >= PAUSED_JOBS_THRESHOLD:
+        since, until = queue.paused_at, queue.paused_until
+        is_short = since and until and until - since <= _MAX_SHORT_PAUSE
+        if queue.paused and not is_short and count >= PAUSED_JOBS_THRESHOLD:
             sentence = _(
                 "Queue %(queue)r is paused, and %(count)s jobs are waiting in it."
             )

@@ -289,6 +289,13 @@ def log_outcome(
             details = f", in {delay.total_seconds():.1f} s: {_summarize_error(error)}"
             if error.get("traceback"):
                 details += f" (traceback: manage.py jobs show {job.id})"
+        case Snoozed(delay, signal=str(name)):
+            details = (
+                f", to wait up to {delay.total_seconds():.1f} s for the signal {name!r}"
+            )
+            extra["signal"] = name
+        case Snoozed(delay, until) if until is not None:
+            details = f", to sleep for {delay.total_seconds():.1f} s"
         case Snoozed(delay):
             details = f", for {delay.total_seconds():.1f} s"
         case Cancelled(reason=str(reason)):

@@ -4,6 +4,7 @@ from decimal import Decimal
 
 import pytest
 from django.db import DatabaseError, connection, connections
+from django.test import Client
 
 from django_leasequeue.admin import signal_page
 from django_leasequeue.models import Job
@@ -16,7 +17,7 @@ from tests.admin.actions import (
 from tests.admin.pages import JOBS, field_text, get_job_page, page
 from tests.admin.test_stack_page import JobsInOtherDatabase
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing_statements
+from tests.support.helpers import failing_statements, in_thread, paused
 from tests.support.long_work_reports import (
     DAY,
     SECRET,
@@ -58,6 +59,30 @@ def test_signal_needs_the_permission_and_is_sent_once(order_task, client, user):
     job.retry()
     assert "restarted after this form was opened" in send(client, advance(job)).text
     assert job.why()[0].kind == "awaits_signal"
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("rival", ["form", "restart"])
+def test_form_that_is_overtaken_sends_nothing(admin_client, admin_user, rival):
+    job, other_client, responses = JobFactory(), Client(), []
+    other_client.force_login(admin_user)
+    with (
+        paused(signal_page, "load_awaited_signals", after=True) as pause,
+        in_thread(lambda: responses.append(send(other_client, job, value="1"))),
+    ):
+        pause.wait()
+        if rival == "form":
+            send(admin_client, job, value="2")
+        else:
+            job.cancel()
+            job.retry()
+        pause.resume()
+    values, message = (
+        ([2], "keeps its first value") if rival == "form" else ([], "was restarted")
+    )
+    assert message in responses[0].text
+    assert [step.result for step in job.steps.all()] == values
+    assert len(log_entries()) == len(values)
 
 
 def test_signal_before_the_first_run(admin_client):

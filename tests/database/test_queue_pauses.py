@@ -11,6 +11,7 @@ from django_leasequeue import Rate, db
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.monitoring.current import read_queues
+from django_leasequeue.monitoring.health import PAUSED_JOBS_THRESHOLD, Limits, health
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
@@ -254,6 +255,18 @@ def test_wait_is_counted_from_the_end_of_the_pause(clock):
     [figures] = read_queues("default", []).queues
     assert (figures.ready, figures.paused_until) == (1, None)
     assert HOUR <= figures.oldest_ready < 2 * HOUR
+
+
+def test_health_warns_only_once_a_pause_has_become_long(clock):
+    def is_reported():
+        return "paused" in [w.kind for w in health("default", Limits()).warnings]
+
+    JobFactory.create_batch(PAUSED_JOBS_THRESHOLD, queue="mail")
+    Queue.objects.pause("mail", until=HOUR / 4)
+    assert not is_reported()
+    clock.move(HOUR / 8)
+    Queue.objects.pause("mail", until=HOUR / 4)
+    assert is_reported()
 
 
 # --- pausequeue --until

@@ -1,6 +1,7 @@
 """How why(), the timeline, the admin and the commands report loops, sleeps and signals."""
 
 from decimal import Decimal
+from itertools import pairwise
 
 import pytest
 
@@ -11,18 +12,21 @@ from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.worker import run_job
 from django_leasequeue.worker.drain import describe_pending_jobs
 from tests.admin.pages import JOBS, create_step, listed_ids, page
 from tests.database.test_jobs_command import jobs  # noqa: F401
 from tests.database.test_obstacles import WORKER_OPTIONS
 from tests.support.factories import JobFactory
 from tests.support.job_rows import capture_statements, claim
+from tests.support.long_work import job_of
 from tests.support.long_work_reports import (
     DAY,
     SECRET,
     advance,
     make_sleeping_job,
     make_waiting_job,
+    order,
     order_task_fixture,  # noqa: F401
 )
 
@@ -66,6 +70,39 @@ def test_why_and_timeline_follow_the_job(order_task):
     assert events[2].data == {"name": "items", "round": 1, "done": 5, "total": 5}
     assert events[4].words == "Signal “approval” sent by ann."
     assert events[5].detail == f'"{SECRET}"'
+
+
+@pytest.mark.parametrize("replays", [0, 1])
+def test_timeline_has_a_claim_after_each_wait(order_task, replays):
+    job = make_sleeping_job(order_task)
+    for _ in range(replays):
+        Job.objects.filter(pk=job.pk).run_now()
+        advance(job)
+    events = advance(job, through=15 * DAY).timeline()
+    after_claims = [b.kind for a, b in pairwise(events) if a.kind == "claimed"]
+    assert after_claims == ["step", "signal_received", "sleep_ended"]
+    assert sum(e.data["count"] for e in events if e.kind == "more_claims") == replays
+    assert events[-1].words.startswith("Succeeded. Its last run took")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_log_says_what_the_job_waits_for(caplog):
+    caplog.set_level("INFO", "django_leasequeue")
+    with job_of(order) as job:
+        run_job(job.pk)
+        job.signal("approval")
+        run_job(job.pk)
+    wait, sleep = [record for record in caplog.records if hasattr(record, "retry_in")]
+    assert wait.message.endswith("to wait up to 86400.0 s for the signal 'approval'")
+    assert wait.signal == "approval"
+    assert sleep.message.endswith("to sleep for 1209600.0 s")
+
+
+def test_suggested_command_works_for_a_name_like_an_option(order_task, command):
+    job = make_waiting_job(order_task, name="-x7")
+    suggested = job.why()[0].sentence.partition("manage.py jobs ")[2]
+    assert command(*suggested.replace("[VALUE].", "7").split()).code == 0
+    assert advance(job, through=15 * DAY).result == 7
 
 
 def test_loop_position(order_task):

@@ -7,6 +7,7 @@ from django_leasequeue.jobs.timed_workers import get_timed_workers, record_start
 from django_leasequeue.models import TimedWorker
 from django_leasequeue.monitoring import Limits, health
 from tests import tasks
+from tests.support.job_rows import capture_statements
 from tests.support.timed_workers import record_starts
 
 
@@ -24,6 +25,20 @@ from tests.support.timed_workers import record_starts
 def test_usual_interval(starts, minutes):
     record_starts(*starts)
     assert round(record_start("default", QueueSelection()) / 60) == minutes
+
+
+def test_only_a_recent_record_costs_why_a_query():
+    def count_statements():
+        with capture_statements() as statements:
+            job.why()
+        return len(statements)
+
+    job = tasks.add.dispatch(1, 2).job
+    usual = count_statements()
+    record_starts(10_000)
+    assert count_statements() == usual
+    record_starts(1)
+    assert count_statements() == usual + 1
 
 
 def test_old_record_is_ignored_and_deleted():
