@@ -159,6 +159,8 @@ class ClaimResult(NamedTuple):
     needs_free_threads: bool = False
     # Whether other jobs wait for the concurrency slots that the claimed jobs have taken.
     has_jobs_waiting_for_slots: bool = False
+    # Whether a rate limit will let a due job start before a timed worker's time is up.
+    expects_rate_limited_jobs: bool = False
 
 
 class _PollResult(NamedTuple):
