@@ -306,7 +306,7 @@ class WorkerLoop:
         ):
             # Without sleeping, switch between claiming ordinary jobs and jobs that must run alone.
             return
-        if not busy and (
+        if not (busy or claim.expects_rate_limited_jobs) and (
             claim.seconds_until_due is None or claim.seconds_until_due > 0
         ):
             # With --drain, the worker exits once all processes are idle. Unblock any
