@@ -8,19 +8,21 @@ filter again to those that changed.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import connections
 from django.db.models import Model, QuerySet
 
-from django_leasequeue import db
+from django_leasequeue import clock, db
 from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.private_api.querysets import (
     has_distinct_fields,
     is_sliced,
     without_slice,
 )
+from django_leasequeue.states import Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -36,6 +38,9 @@ _CHANGE_DETECTION_COLUMNS = (
     "suppressed",
     "events",
 )
+# Seconds to keep trying to lock due jobs that have a share, and the pause between tries. A
+# sweep briefly locks such jobs, even if they are far from starting.
+SWEEP_WAIT_SECONDS, _SWEEP_POLL_SECONDS = 0.5, 0.01
 
 ModelT = TypeVar("ModelT", bound=Model)
 RowT = TypeVar("RowT", bound=tuple[Any, ...])
@@ -57,9 +62,11 @@ class JobSelection:
         self._state_hash_by_job_id: dict[int, int] = {}
         self.ids_with_expiry: list[int] = []
         jobs = self._queryset.values_list(
-            "pk", "expires_at", *_CHANGE_DETECTION_COLUMNS
+            "pk", "expires_at", "share", *_CHANGE_DETECTION_COLUMNS
         )
-        for pk, expires_at, *version in jobs:
+        self._should_wait_for_sweep = False
+        for pk, expires_at, share, *version in jobs:
+            self._should_wait_for_sweep |= share is not None
             self._state_hash_by_job_id[pk] = hash(tuple(version))
             if expires_at is not None:
                 self.ids_with_expiry.append(pk)
@@ -77,12 +84,37 @@ class JobSelection:
             # don't match.
             candidates = candidates.filter(pk__in=[row[0] for row in candidates])
         locked = db.lock_available_rows(candidates)
+        if self._should_wait_for_sweep:
+            locked = self._lock_after_sweep(candidates, locked)
         ids = {row[0] for row in locked}
         ids -= self.find_ids_no_longer_matching(ids, locked=True)
         if deferred_writes.apply_deferred_writes(self.rows, ids):
             self.record_own_changes(db.filter_by_ids(self.rows, ids))
             locked = db.lock_available_rows(candidates.all())
         return [row for row in locked if row[0] in ids]
+
+    def _lock_after_sweep(
+        self, candidates: QuerySet[Job, RowT], locked: list[RowT]
+    ) -> list[RowT]:
+        """Try again while a sweep may hold the candidates that are missing from `locked`."""
+        deadline = clock.now() + SWEEP_WAIT_SECONDS
+        is_swept = {
+            "status": Status.PENDING,
+            "share__isnull": False,
+            "run_at__lte": db.DatabaseNow(),
+        }
+        while missing := {row[0] for row in candidates.all()} - {
+            row[0] for row in locked
+        }:
+            if not db.filter_by_ids(self.rows, missing, **is_swept).exists():
+                break
+            if clock.now() > deadline:
+                # Another transaction holds them, so don't wait again for each batch.
+                self._should_wait_for_sweep = False
+                break
+            time.sleep(_SWEEP_POLL_SECONDS)
+            locked = db.lock_available_rows(candidates.all())
+        return locked
 
     def find_ids_no_longer_matching(
         self, ids: Collection[int], *, locked: bool = False

@@ -9,8 +9,9 @@ This module defines the option. The other modules are:
 - due_times.py tells when a job with a turn was really due.
 - backlog.py reads the first due jobs of each share.
 - turns.py computes their turns.
+- slow_limits.py finds the jobs that must take turns separately.
 - moves.py stores the turns.
-- sweep.py decides which lanes need how many turns, and calls these three.
+- sweep.py decides which lanes need how many turns, and calls the others.
 """
 
 from dataclasses import dataclass

@@ -17,7 +17,8 @@ from django_leasequeue import db
 from django_leasequeue.concurrency.window import MICROS_PER_SECOND, micros_to_datetime
 from django_leasequeue.shares.backlog import Backlog
 from django_leasequeue.shares.moves import MoveWriter
-from django_leasequeue.shares.turns import Move, get_limits, plan_turns
+from django_leasequeue.shares.slow_limits import SlowLimits
+from django_leasequeue.shares.turns import Move, get_limits, plan_turns, withdraw_turns
 from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status
 
 if TYPE_CHECKING:
@@ -83,6 +84,8 @@ class _LaneSweeper:
     def __init__(self, rows: QuerySet[Job], queue: str, priority: int) -> None:
         self._rows, self._queue, self._priority = rows, queue, priority
         self._writer = MoveWriter(rows, queue, priority)
+        self._slow_limits = SlowLimits()
+        self._has_planned = False
         self._window = FIRST_WINDOW
         # How many jobs had a turn after the last sweep, and the latest of these turns.
         self._turn_count = self._last_turn = 0
@@ -102,37 +105,45 @@ class _LaneSweeper:
         turn_count = sum(job.has_turn for job in backlog.jobs)
         self._resize_window(backlog.jobs, turn_count)
         yield from backlog.read(self._window if needs_window else 0)
-        jobs = backlog.jobs
+        jobs, slow_jobs = self._slow_limits.split(backlog.jobs)
+        moves = self._plan(jobs, backlog.rounds, is_contended)
+        turns = _get_turns_after(moves, jobs)
+        self._last_turn = max(turns, default=self._last_turn)
+        if slow_jobs:
+            before = min(turns, default=None)
+            moves += plan_turns(slow_jobs, backlog.rounds, before=before)
+        self._turn_count = len(turns) + len(_get_turns_after(moves, slow_jobs))
+        yield from self._writer.write(moves)
+
+    def _plan(
+        self, jobs: list[db.SharedJobRow], rounds: float, is_contended: bool
+    ) -> list[Move]:
+        is_first_plan, self._has_planned = not self._has_planned, True
         older_job = self._find_older_job_without_share(jobs)
         self._sweeps_passing = self._sweeps_passing + 1 if older_job else 0
-        moves: list[Move] = []
-        if older_job and (
-            self._awaited_id
-            or not turn_count
-            or self._sweeps_passing > MAX_SWEEPS_PASSING
-        ):
-            # Jobs without a share can't be moved, so they start only when turns run out.
-            # Alternate between them and a single round.
-            run_at, pk = older_job
-            if pk != self._awaited_id:
-                self._awaited_id, self.is_short_of_turns = pk, True
-                moves = plan_turns(jobs, 1, last_turn=self._last_turn, before=run_at)
-        else:
+        may_pass = (
+            not (is_first_plan or self._awaited_id)
+            and self._sweeps_passing <= MAX_SWEEPS_PASSING
+            and any(job.has_turn for job in jobs)
+        )
+        if older_job is None or may_pass:
             self.is_short_of_turns |= self._awaited_id is not None
             self._awaited_id = None
             # A share that is alone gets no turns, but those that it has must stay in order.
             if jobs and (is_contended or _has_job_passed_by_turns(jobs)):
-                moves = plan_turns(jobs, backlog.rounds, last_turn=self._last_turn)
-        yield from self._writer.write(moves)
-        new_times = {move.id: move.run_at for move in moves}
-        turns = [
-            at
-            for job in jobs
-            if (at := new_times.get(job.id, job.run_at)) != job.due_at
-        ]
-        self._turn_count, self._last_turn = (
-            len(turns),
-            max(turns, default=self._last_turn),
+                return plan_turns(jobs, rounds, last_turn=self._last_turn)
+            return []
+        # Jobs without a share can't be moved, so they start only when turns run out.
+        # Alternate between them and a single round.
+        run_at, pk = older_job
+        if pk == self._awaited_id:
+            return []
+        self._awaited_id, self.is_short_of_turns = pk, True
+        if is_first_plan:
+            # The previous sweeper may have just given the shares their round.
+            return withdraw_turns(jobs)
+        return plan_turns(
+            jobs, 1, last_turn=self._last_turn, before=run_at, withdraw_others=True
         )
 
     def _resize_window(self, jobs: list[db.SharedJobRow], turn_count: int) -> None:
@@ -175,6 +186,12 @@ class _LaneSweeper:
             return ids.difference(
                 db.lock_available_rows(jobs.values_list("pk", flat=True))
             )
+
+
+def _get_turns_after(moves: list[Move], jobs: list[db.SharedJobRow]) -> list[int]:
+    """Return the turns that these jobs will have once the moves are stored."""
+    times = {move.id: move.run_at for move in moves}
+    return [at for job in jobs if (at := times.get(job.id, job.run_at)) != job.due_at]
 
 
 def _has_job_passed_by_turns(jobs: list[db.SharedJobRow]) -> bool:

@@ -25,7 +25,7 @@ from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked
 # Most small weights divide this number, and none is off by more than 4% after rounding.
 ROUND = 1260
 # A share's first turn may be this much later than that of the share before it.
-_MAX_GAP = 2 * ROUND
+MAX_GAP = 2 * ROUND
 # Bounds on the room that is left for later turns. When it is used up, all turns move back.
 _MIN_ROOM, _MAX_ROOM = MICROS_PER_SECOND, 30 * MICROS_PER_SECOND
 # Turns follow the oldest due time once they lag this far behind their place, so that jobs
@@ -43,7 +43,7 @@ class Move(NamedTuple):
     job: SharedJobRow
 
 
-class _Contender:
+class Contender:
     """Jobs of one share that take their turns in the order in which they became due."""
 
     def __init__(self, jobs: list[SharedJobRow]) -> None:
@@ -52,6 +52,7 @@ class _Contender:
 
     @property
     def cost_to_move(self) -> int:
+        """The relative cost of rewriting all turns."""
         return sum(
             _WAITING_LINE_COST if job.blocked == Blocked.AWAITS_TURN_IN_LINE else 1
             for job in self.jobs[: len(self.turns)]
@@ -92,19 +93,21 @@ def plan_turns(
     *,
     last_turn: int = 0,
     before: int | None = None,
+    withdraw_others: bool = False,
 ) -> list[Move]:
     """Return the moves that give each share turns for this many rounds.
 
     `jobs` must include all jobs that have a turn. If none has, the turns continue from
     `last_turn`, because claims on PostgreSQL would read the dead index entries of earlier
-    turns. With `before`, all turns precede that time, and any further ones are withdrawn.
+    turns. With `before`, all turns precede that time. Existing turns beyond `rounds` may
+    stay, unless `withdraw_others` is true.
 
     Storing any number of the first moves keeps the jobs of each share in their order.
     """
-    contenders = _split_into_contenders(jobs)
+    contenders = split_into_contenders(jobs)
     present = sorted((c for c in contenders if c.turns), key=lambda c: c.turns[0])
     first_turns = _close_gaps(present)
-    if before is not None or first_turns != [c.turns[0] for c in present]:
+    if withdraw_others or first_turns != [c.turns[0] for c in present]:
         for contender, turn in zip(present, first_turns, strict=True):
             contender.turns = [turn]
     # A new share joins the end of the current round. At its front, a stream of new shares
@@ -125,7 +128,12 @@ def plan_turns(
     )
 
 
-def _split_into_contenders(jobs: Sequence[SharedJobRow]) -> list[_Contender]:
+def withdraw_turns(jobs: Sequence[SharedJobRow]) -> list[Move]:
+    """Return the moves that give each job its due time back."""
+    return _sort_moves(Move(job.due_at, job.id, job) for job in jobs)
+
+
+def split_into_contenders(jobs: Sequence[SharedJobRow]) -> list[Contender]:
     """Group jobs by share, and separate those that a limit holds back from the share's others."""
     awaited = {
         (job.share, limit.waiting_line_id)
@@ -139,10 +147,10 @@ def _split_into_contenders(jobs: Sequence[SharedJobRow]) -> list[_Contender]:
             (job.share, limit.waiting_line_id) in awaited for limit in get_limits(job)
         )
         groups[job.share, is_held_back].append(job)
-    return list(map(_Contender, groups.values()))
+    return list(map(Contender, groups.values()))
 
 
-def _close_gaps(contenders: list[_Contender]) -> list[int]:
+def _close_gaps(contenders: list[Contender]) -> list[int]:
     """Return the first turn that each of the sorted contenders should have.
 
     A share falls behind while a limit holds it back, and gets ahead if its first jobs are
@@ -152,7 +160,7 @@ def _close_gaps(contenders: list[_Contender]) -> list[int]:
     first_turns: list[int] = []
     shift, cost_by_shift = 0, defaultdict[int, int](int)
     for contender in contenders:
-        if first_turns and contender.turns[0] - shift - first_turns[-1] > _MAX_GAP:
+        if first_turns and contender.turns[0] - shift - first_turns[-1] > MAX_GAP:
             shift = contender.turns[0] - first_turns[-1] - 1
         first_turns.append(contender.turns[0] - shift)
         cost_by_shift[shift] += contender.cost_to_move
@@ -165,7 +173,7 @@ def _close_gaps(contenders: list[_Contender]) -> list[int]:
     return [turn + kept for turn in first_turns]
 
 
-def _get_shift(contenders: list[_Contender], before: int) -> int:
+def _get_shift(contenders: list[Contender], before: int) -> int:
     """Return how far all turns must move to lie shortly before the given time."""
     turns = list(chain.from_iterable(contender.turns for contender in contenders))
     first, last = min(turns), max(turns)

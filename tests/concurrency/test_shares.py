@@ -1,11 +1,13 @@
 """Sweeps that race with claims, other writers and each other, or that crash."""
 
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from django.db import connection
 
 from django_leasequeue import db
+from django_leasequeue.jobs import selection
 from django_leasequeue.models import Job
 from django_leasequeue.shares import moves
 from django_leasequeue.shares.moves import MoveWriter
@@ -135,3 +137,28 @@ def test_locked_job_without_a_share_doesnt_stop_the_turns():
         sweeper.sweep()
         sweeper.sweep()
         assert keys(claim()) == "ababab"
+
+
+@needs_row_locks
+@pytest.mark.parametrize(
+    ("action", "options"), [("cancel", {}), ("remove", {}), ("change", {"delay": 3600})]
+)
+def test_action_waits_for_a_sweep(monkeypatch, action, options):
+    flood("a", 3), flood("b")
+    monkeypatch.setattr(selection, "SWEEP_WAIT_SECONDS", 60)
+    with paused(MoveWriter, "_update_times", after=True) as pause, in_thread(sweep):
+        pause.wait()
+        monkeypatch.setattr(
+            selection, "time", SimpleNamespace(sleep=lambda _: pause.resume())
+        )
+        result = getattr(Job.objects.filter(share="a"), action)(**options)
+        pause.resume()
+    assert (result.busy, keys(claim())) == (set(), "b")
+
+
+@needs_row_locks
+def test_action_gives_up_on_a_job_that_stays_locked(monkeypatch):
+    monkeypatch.setattr(selection, "SWEEP_WAIT_SECONDS", 0)
+    [pk] = flood("a")
+    with locked([Job.objects.get()]):
+        assert Job.objects.all().cancel().busy == {pk}

@@ -210,7 +210,7 @@ def test_waiting_jobs_dont_hold_back_the_others_of_their_share():
     assert keys(run_one_by_one(4, new_sweeper())) == "abab"
 
 
-def test_share_that_was_held_back_saves_up_no_turns():
+def test_new_sweeper_closes_the_gap_to_a_share_that_was_held_back():
     flood("a", 10, concurrency="a")
     [running] = claim()
     flood("b", 20)
@@ -218,14 +218,14 @@ def test_share_that_was_held_back_saves_up_no_turns():
     sweeper.sweep()
     assert keys(claim(5)) == "bbbbb"
     settle_with_retry(running)
-    assert keys(run_one_by_one(4, sweeper)) == "abab"
+    assert keys(run_one_by_one(4, new_sweeper())) == "abab"
 
 
 def test_rounds_alternate_with_older_jobs_without_a_share():
     plain = backdate(flood("-", 5), 0.5)
     before = list(select(plain).values_list("run_at"))
     flood("a", 20), flood("b", 20)
-    assert keys(run_one_by_one(7, new_sweeper())) == "ab-ab-a"
+    assert keys(run_one_by_one(7, new_sweeper())) == "-ab-ab-"
     assert list(select(plain).values_list("run_at")) == before
 
 
@@ -283,3 +283,31 @@ def test_turn_takes_a_job_from_the_end_of_a_long_line(monkeypatch):
     sweep()
     WaitingLine.objects.update(starts=[], wake_at=db.DatabaseNow())
     assert keys(claim()) == "ab"
+
+
+@pytest.mark.parametrize("queue", ["default", "other"])
+@pytest.mark.parametrize(
+    "limit", [{"concurrency": "h"}, {"rate": Rate("h", 1, per=86400)}]
+)
+def test_old_backlog_behind_a_limit_doesnt_let_new_jobs_pass_others(queue, limit):
+    backdate(flood("h", 30, **limit), 7200)
+    claim(1)
+    backdate(flood("-", queue=queue), 3600)
+    flood("a", 20)
+    assert "-" in keys(run_one_by_one(6, new_sweeper()))
+
+
+def test_share_with_a_slow_limit_loses_its_precedence_when_it_speeds_up():
+    backdate(flood("h", 20, concurrency="h"), 7200)
+    [running] = claim()
+    flood("a", 20)
+    sweeper = new_sweeper()
+    assert keys(run_one_by_one(5, sweeper)) == "aaaaa"
+    settle_with_retry(running)
+    assert keys(run_one_by_one(8, sweeper)).count("a") >= 2
+
+
+def test_short_lived_sweepers_dont_starve_a_job_without_a_share():
+    backdate(flood("a"), 0.6), backdate(flood("-"), 0.3)
+    flood("a", 20), flood("b", 20)
+    assert [keys(run_one_by_one(1, new_sweeper())) for _ in range(2)] == ["a", "-"]
