@@ -795,15 +795,13 @@ class Model:
         self._cancel_expired(self.jobs.values())
         runs, chosen = set(), self._get_jobs({name for name, _ in started or ()})
         ready = self._ready_jobs(queues, alone)
-        left = (
-            []
-            if started is None
-            else [j for j in ready if j not in chosen and not j.limits]
-        )
-        for job in ready:
+        unclaimed = [
+            job for job in ready if started and job not in chosen and not job.limits
+        ]
+        for job in self._put_smaller_limits_first(ready, chosen, limit):
             if len(runs) == limit or self._full_limits(job):
                 continue
-            if any(_must_wait_for_turn(job, other) for other in left):
+            if any(_must_wait_for_turn(job, other) for other in unclaimed):
                 continue
             if (
                 started is None
@@ -812,6 +810,23 @@ class Model:
             ):
                 runs.add(self._start_run(job, token))
         return runs
+
+    def _put_smaller_limits_first(self, ready, chosen, limit):
+        """Return `ready`, with each chosen job ahead of those that it may have overtaken.
+
+        That matters if two jobs have different limits for one key, since both can start
+        only if the smaller limit goes first.
+        """
+        ordered = []
+        for job in ready:
+            overtaken = (
+                index
+                for index, other in enumerate(ordered)
+                if job in chosen and other in chosen and _has_smaller_limit(job, other)
+                if self._may_skip(other, [job], limit)
+            )
+            ordered.insert(next(overtaken, len(ordered)), job)
+        return ordered
 
     def _may_skip(self, job, chosen, limit):
         """Return whether a claim of the `chosen` jobs may skip `job`, although `job`
@@ -1341,6 +1356,14 @@ def _unreceived_signals(job):
         for name, value in job.signals.items()
         if ("signal", name) not in job.passed_waits
     }
+
+
+def _has_smaller_limit(job, other):
+    return any(
+        (a.key, a.per) == (b.key, b.per) and a.limit < b.limit
+        for a in job.limits
+        for b in other.limits
+    )
 
 
 def _may_pass_by_turn(job, other):

@@ -112,6 +112,13 @@ def test_claim_batches_jobs_without_a_rate_limit(step):
     assert step(call("claim", token=2, queues=["default"])) == {(2, 1)}
 
 
+def test_overtaking_job_with_smaller_limit_starts_beside_the_other(step):
+    step(call("dispatch", name=1))
+    step(call("dispatch", name=2, concurrency=[("k", 2), ("l", 2)]))
+    step(call("dispatch", name=3, concurrency=CONCURRENCY))
+    assert len(step(call("claim", token=1, queues=["default"], limit=10))) == 3
+
+
 def test_replace_sets_expiry_of_job_released_unstarted(step):
     step(call("dispatch", name=1, dedup={"id": "a"}))
     step(CLAIM)
