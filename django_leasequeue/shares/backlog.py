@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from math import ceil, inf
 from typing import TYPE_CHECKING
@@ -105,4 +105,9 @@ class Backlog:
         if not weights:
             return inf
         used = sum(len(r.jobs) for r in readers if r.range.share not in weights)
-        return max((window - used) // sum(weights.values()), _MIN_ROUNDS)
+        rounds = (window - used) // sum(weights.values())
+        if len(weights) == 1:
+            # The only long backlog needs no turns once the other shares' jobs have started.
+            counts = Counter(job.share for job in self.jobs if job.share not in weights)
+            rounds = min(rounds, max(counts.values(), default=0) + _MIN_ROUNDS)
+        return max(rounds, _MIN_ROUNDS)

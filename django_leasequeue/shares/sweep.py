@@ -25,8 +25,9 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 # The window is the number of a lane's jobs that should have a turn. It lasts for
-# _SWEEPS_PER_WINDOW sweeps at the current speed, and shrinks slowly.
-MIN_WINDOW, FIRST_WINDOW, _MAX_WINDOW = 200, 1000, 20_000
+# _SWEEPS_PER_WINDOW sweeps at the current speed, and shrinks slowly. The maximum keeps a
+# sweep short, because a new share has to wait for the next one.
+MIN_WINDOW, FIRST_WINDOW, _MAX_WINDOW = 200, 1000, 5000
 _SWEEPS_PER_WINDOW, _WINDOW_DECAY = 3, 0.9
 # For this many sweeps, existing turns stay ahead of an older job without a share. Without
 # that patience, a lane with both kinds of jobs would have its turns withdrawn all the time.
@@ -41,11 +42,8 @@ class Sweeper:
     def __init__(self, rows: QuerySet[Job]) -> None:
         self._rows = rows
         self._lanes: dict[tuple[str, int], _LaneSweeper] = {}
-
-    @property
-    def has_due_jobs(self) -> bool:
-        """Whether the last sweep found due jobs with a share."""
-        return bool(self._lanes)
+        #: The number of index ranges with due jobs in the last sweep, about one per share.
+        self.range_count = 0
 
     @property
     def is_short_of_turns(self) -> bool:
@@ -68,14 +66,17 @@ class Sweeper:
             ranges[lane].append(share_range)
             if age >= min_wait * MICROS_PER_SECOND:
                 waiting.add(lane)
+        self.range_count = sum(map(len, ranges.values()))
+        yield False
         self._lanes = {
             lane: self._lanes.get(lane) or _LaneSweeper(self._rows, *lane)
             for lane in ranges
         }
         for lane, sweeper in self._lanes.items():
-            sweeper.is_short_of_turns = False
             if lane in waiting:
                 yield from sweeper.sweep(ranges[lane])
+            else:
+                sweeper.is_short_of_turns = False
 
 
 class _LaneSweeper:

@@ -74,6 +74,12 @@ def test_only_the_next_jobs_get_turns_but_all_can_start():
     assert len(claim()) == 60
 
 
+def test_single_flood_gets_turns_only_while_others_have_jobs():
+    flood("a", 30), flood("b")
+    sweep()
+    assert count_turns() == 4
+
+
 def test_window_follows_the_speed_of_claims():
     flood("a", 60), flood("b", 60)
     sweeper = new_sweeper()
@@ -104,7 +110,8 @@ def test_nothing_is_written_without_competition():
 
 def test_nothing_is_written_while_workers_keep_up():
     flood("a", 2), flood("b", 2)
-    assert list(new_sweeper().sweep_in_steps(min_wait=3600)) == []
+    list(new_sweeper().sweep_in_steps(min_wait=3600))
+    assert count_turns() == 0
 
 
 def test_second_sweep_writes_nothing():

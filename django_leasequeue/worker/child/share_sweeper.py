@@ -18,11 +18,12 @@ from django_leasequeue.worker.statement_timeout import StatementTimeout
 
 # Seconds between sweeps. The short pause applies if turns are about to run out.
 _PAUSE_SECONDS, _SHORT_PAUSE_SECONDS = 0.5, 0.1
-# With very many shares, the pause is this many times as long as reading them took.
-_READ_DURATION_FACTOR = 5
-# Seconds for which a sweep may keep the loop from claiming, apart from its last step. A
-# process that hasn't claimed yet has no running jobs to attend to.
-_SLICE_SECONDS, _FIRST_SLICE_SECONDS = 0.02, 1.0
+# The pause is at least this many times as long as it took to list the shares and, if they
+# are many, to read their jobs.
+_READ_DURATION_FACTOR, _MANY_SHARES = 5, 500
+# Seconds for which a sweep may keep the loop from claiming, apart from its last step. It may
+# take longer if turns are about to run out, and before the process's first claim.
+_SLICE_SECONDS, _URGENT_SLICE_SECONDS, _FIRST_SLICE_SECONDS = 0.05, 0.25, 1.0
 # While workers start all jobs within this many seconds, no turns are given.
 _MIN_WAIT_SECONDS = 0.2
 # Another process takes over this many seconds after the sweeping one has died.
@@ -106,11 +107,16 @@ class ShareSweeper:
             min_wait = _MIN_WAIT_SECONDS if self._has_claimed else 0
             self._steps = self._sweeper.sweep_in_steps(min_wait)
             self._read_seconds, self._may_have_due_jobs = 0.0, False
-        seconds = _SLICE_SECONDS if self._has_claimed else _FIRST_SLICE_SECONDS
-        deadline = clock.now() + seconds
+        is_urgent = self._sweeper.is_short_of_turns
+        seconds = _URGENT_SLICE_SECONDS if is_urgent else _SLICE_SECONDS
+        deadline = clock.now() + (
+            seconds if self._has_claimed else _FIRST_SLICE_SECONDS
+        )
         while (began := clock.now()) < deadline:
             has_written = next(self._steps, None)
-            if not has_written:
+            is_first_step = not self._read_seconds
+            has_many_shares = self._sweeper.range_count > _MANY_SHARES
+            if is_first_step or (has_many_shares and not has_written):
                 self._read_seconds += clock.now() - began
             if has_written is None:
                 self._schedule_next_sweep()
@@ -118,7 +124,7 @@ class ShareSweeper:
 
     def _schedule_next_sweep(self) -> None:
         self._steps = None
-        self._may_have_due_jobs |= self._sweeper.has_due_jobs
+        self._may_have_due_jobs |= self._sweeper.range_count > 0
         pause = (
             _SHORT_PAUSE_SECONDS if self._sweeper.is_short_of_turns else _PAUSE_SECONDS
         )
