@@ -54,6 +54,11 @@ class DatabaseRetry:
         # Seconds to wait before retrying the last `with` block, or 0 if the block succeeded.
         self.retry_delay = 0.0
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether an error that isn't transient has occurred since the last success."""
+        return bool(self._failure_logged_at)
+
     def __enter__(self) -> None:
         self.retry_delay = 0.0
 

@@ -203,12 +203,12 @@ def count_due_jobs(options: WorkerOptions) -> int:
     jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
         get_filter_for_pending_state(PendingState.READY)
     )
-    return jobs.filter(_selected_queues_filter(options.selection)).count()
+    return jobs.filter(selected_queues_filter(options.selection)).count()
 
 
 def describe_pending_jobs(options: WorkerOptions) -> str:
     """Return a sentence that summarizes the pending jobs, or "" if there are none."""
-    selected = _selected_queues_filter(options.selection)
+    selected = selected_queues_filter(options.selection)
     paused = selected & _paused_queues_filter(options)
     active = selected & ~paused
     ready = get_filter_for_pending_state(PendingState.READY)
@@ -249,7 +249,8 @@ def _paused_queues_filter(options: WorkerOptions) -> Q:
     return Q(queue__in=list(paused.values_list("name", flat=True)))
 
 
-def _selected_queues_filter(selection: QueueSelection) -> Q:
+def selected_queues_filter(selection: QueueSelection) -> Q:
+    """Return a filter for the rows whose `queue` is in the selection."""
     excluded = Q(queue__in=sorted(selection.exclude))
     if selection.has_wildcard:
         return ~excluded

@@ -110,6 +110,11 @@ class InProcessWorker:
             options.database, self._lease_table, self, self._heartbeat
         )
 
+    @property
+    def has_lost_database(self) -> bool:
+        """Whether the database was unavailable when the worker last checked, or at its exit."""
+        return self._lease_keeper.has_lost_database
+
     def run(self) -> int:
         """Run until stopped or drained; return the number of unfinished jobs and callbacks."""
         name = self.name

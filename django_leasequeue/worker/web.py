@@ -106,6 +106,8 @@ class _WorkerThread(threading.Thread):
             status = "error"
         elif self._worker.stop.reason == NOTHING_IS_DUE:
             status = "drained"
+        elif self._worker.has_lost_database:
+            status = "error"
         return _build_report(status, self._progress.counts, [self])
 
     def _run_and_clean_up(self) -> None:
@@ -118,6 +120,8 @@ class _WorkerThread(threading.Thread):
                 self._run_worker()
         except BaseException:  # Importing a task module may even raise SystemExit.
             self._has_failed = True
+            # That check also passes if the database is unreachable.
+            _check_migrations.cache_clear()
             logger.exception("RunJobsView could not run jobs.")
         finally:
             close_thread_connections()
@@ -160,7 +164,8 @@ def run_in_web_process(options: WorkerOptions) -> RunReport:
         logger.warning(
             "RunJobsView did nothing: jobs of earlier calls use all its threads."
         )
-        return _build_report("busy", Counter(), earlier)
+        has_error = any(thread.get_report().status == "error" for thread in earlier)
+        return _build_report("error" if has_error else "busy", Counter(), earlier)
     thread = _WorkerThread(options, options.threads - busy_threads)
     thread.start()
     thread.join(min(thread.respond_at - clock.now(), threading.TIMEOUT_MAX))

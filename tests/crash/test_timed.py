@@ -1,12 +1,14 @@
 """Timed workers in real processes, which overlap, run out of time and are killed."""
 
 import pytest
+from django.db import connection, transaction
 
 from django_leasequeue import every
 from django_leasequeue.models import Job, Worker
 from tests import tasks
 from tests.models import Effect
 from tests.support import documents
+from tests.support.databases.proxy import proxied
 from tests.support.processes import ROOT
 from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
 from tests.support.timed_workers import DURATIONS, call_view
@@ -85,3 +87,32 @@ def test_warns_if_the_time_is_up_before_a_child_is_ready(worker_process):
     process = worker_process("--for=0.001")
     assert process.wait() == 0
     assert "Use a higher value for --for" in process.output
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="No connection to lose")
+@pytest.mark.parametrize("fault", ["refuse", "drop_traffic", "cut"])
+@pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
+def test_exit_code_reports_only_a_lasting_outage(
+    worker_process, announcement, mode, fault
+):
+    tasks.announce_then_wait.dispatch(announcement.path)
+    with proxied() as (proxy, environment):
+        process = worker_process(
+            mode, "--for=8s", "--shutdown-timeout=1", env=environment
+        )
+        announcement.wait()
+        getattr(proxy, fault)()
+        is_lasting = fault != "cut"
+        assert process.wait() == int(is_lasting), process.output
+    assert ("unavailable when the time was up" in process.output) == is_lasting
+
+
+@pytest.mark.slow
+def test_locked_job_is_not_an_outage(worker_process, announcement):
+    tasks.announce_then_wait.dispatch(announcement.path)
+    process = worker_process("--in-process", "--for=5s", "--shutdown-timeout=0")
+    announcement.wait()
+    with transaction.atomic():
+        Job.objects.update(priority=1)
+        assert process.wait() == 0, process.output

@@ -8,7 +8,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection
 
-from django_leasequeue import every, task
+from django_leasequeue import Rate, every, task
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import Declaration
@@ -134,6 +134,13 @@ def test_stop_after_does_not_starve_schedules():
         eventually(lambda: status_counts() == {"succeeded": 1})
         poll.resume()
     assert status_counts() == {"succeeded": 1, "pending": 1}
+
+
+def test_waits_for_a_rate_limit():
+    for _ in range(3):
+        tasks.add.using(rate=Rate("api", 1, per=0.5)).dispatch(1, 2)
+    run()
+    assert status_counts() == {"succeeded": 3}
 
 
 def test_broken_schedule_does_not_keep_the_worker_running(caplog):

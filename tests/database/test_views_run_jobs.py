@@ -5,6 +5,7 @@ import json
 import logging
 import signal
 import threading
+from contextlib import contextmanager
 from types import ModuleType
 from unittest import mock
 
@@ -14,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIHandler
 from django.db import OperationalError, connection, transaction
 from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
 from django.test import Client
 
 from django_leasequeue import every, signals, urls
@@ -290,3 +292,50 @@ def test_failed_start_is_logged_and_answered_with_503(
     with mock.patch.object(owner, name, side_effect=effect):
         assert call_view() == {"status": "error"}
     assert message in caplog.text
+
+
+@contextmanager
+def outage_after(owner, name):
+    """Make all statements of all threads fail, once a call of the method has returned."""
+    real, is_down = getattr(owner, name), threading.Event()
+
+    def call(*args, **kwargs):
+        result = real(*args, **kwargs)
+        is_down.set()
+        return result
+
+    def execute(*args, real_execute=CursorWrapper.execute, **kwargs):
+        if is_down.is_set():
+            raise OperationalError("The server is gone.")
+        return real_execute(*args, **kwargs)
+
+    with (
+        mock.patch.object(owner, name, call),
+        mock.patch.object(CursorWrapper, "execute", execute),
+    ):
+        yield
+
+
+def test_outage_after_the_start_is_an_error():
+    with outage_after(web, "record_timed_start"):
+        assert call_view(duration=1, shutdown_timeout=DEADLINE) == {"status": "error"}
+
+
+@pytest.mark.slow
+def test_outage_with_an_unstored_outcome_is_an_error_until_it_ends():
+    tasks.add.dispatch(1, 2)
+    options = {"duration": 4, "shutdown_timeout": 1, "threads": 1}
+    with outage_after(Claimer, "claim"):
+        for _ in range(2):
+            assert call_view(**options)["status"] == "error"
+    eventually(lambda: status_counts() == {"succeeded": 1})
+
+
+@pytest.mark.slow
+def test_outage_does_not_count_as_a_passed_migration_check(caplog):
+    with outage_after(web, "get_unapplied_migrations"):
+        web._check_migrations.cache_clear()
+        call_view()
+    with mock.patch.object(web, "get_unapplied_migrations", return_value=["0099_new"]):
+        assert call_view() == {"status": "error"}
+    assert "lacks 0099_new" in caplog.text

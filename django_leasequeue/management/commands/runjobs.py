@@ -61,7 +61,7 @@ from django_leasequeue.worker.statement_timeout import (
     StatementTimeout,
     remove_statement_timeout,
 )
-from django_leasequeue.worker.stopping import handle_stop_signals
+from django_leasequeue.worker.stopping import TIME_IS_UP, handle_stop_signals
 from django_leasequeue.worker.threads import without_tracing
 from django_leasequeue.worker.timed import record_timed_start
 
@@ -280,15 +280,22 @@ class Command(StrictOptionsCommand):
             )
         if worker.gave_up_draining:
             raise CommandError("The child processes died during startup.", returncode=1)
-        failed = progress.failed_count if is_drain else 0
+        failure = ""
+        if worker.stop.reason == TIME_IS_UP and worker.has_lost_database:
+            failure = "The database was unavailable when the time was up."
+            # A forced exit doesn't print the CommandError.
+            logger.error(failure)
+            output.flush(worker.stop.seconds_left(options.shutdown_timeout))
+        elif is_drain and progress.failed_count:
+            failure = f"{log.plural(progress.failed_count, 'job')} failed."
         # Skip the normal shutdown if jobs are still running or the database is
         # unresponsive. A thread that is stuck in a job or a query would keep the
         # process alive.
         self._force_exit_if_busy(
-            still_running or not worker.is_database_responsive, 1 if failed else 0
+            still_running or not worker.is_database_responsive, 1 if failure else 0
         )
-        if failed:
-            raise CommandError(f"{log.plural(failed, 'job')} failed.", returncode=1)
+        if failure:
+            raise CommandError(failure, returncode=1)
 
     def _run_single_job(self, options: WorkerOptions) -> None:
         """Run the job `options.job`. Raise CommandError unless it succeeds."""

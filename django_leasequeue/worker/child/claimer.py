@@ -22,6 +22,7 @@ from django_leasequeue.jobs.claimed_job import new_claim_token
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
+from django_leasequeue.worker.child.rate_forecast import will_rate_allow_a_job
 from django_leasequeue.worker.database_outage import (
     DatabaseReachability,
     DatabaseRetry,
@@ -111,6 +112,7 @@ class Claimer:
         )
         self._blocked_job_sweeper = BlockedJobSweeper()
         self._claim_memory = db.ClaimMemory()
+        self._started_at = clock.now()
         interval = (
             shortest_lease(self._queue_selection) / _EXPIRY_CHECKS_PER_LEASE_PERIOD
         )
@@ -247,7 +249,22 @@ class Claimer:
                 self._job_queryset, force=True
             )
             result = claim()
+        if self._expects_rate_limited_jobs(result):
+            result = result._replace(expects_rate_limited_jobs=True)
         return result, check_expired
+
+    def _expects_rate_limited_jobs(self, claim: ClaimResult) -> bool:
+        """Return whether a timed worker should wait for a rate limit after an empty claim.
+
+        Otherwise a rate of ten jobs a second would allow only ten for each of its starts.
+        """
+        duration, due_in = self._options.duration, claim.seconds_until_due
+        if duration is None or due_in is None or claim.jobs:
+            return False
+        seconds_left = self._started_at + duration - clock.now()
+        return 0 < due_in < seconds_left and will_rate_allow_a_job(
+            self._options, seconds_left
+        )
 
     def _handle_claim_error(self, error: Exception, sent_at: float) -> float:
         """Record a failed claim and return the seconds to wait before retrying.

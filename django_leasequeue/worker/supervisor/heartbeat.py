@@ -12,7 +12,7 @@ from importlib import metadata
 from typing import Any, NamedTuple
 
 import django
-from django.db import Error, models
+from django.db import Error, connections, models
 
 from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
@@ -145,15 +145,21 @@ class Heartbeat:
             for name in running.keys() - set(own_rows.values_list("name", flat=True)):
                 self._insert_worker_row(name, running[name])
 
-    def close(self) -> None:
-        """Delete the Worker rows. If that fails, they become stale and are deleted later."""
-        with contextlib.suppress(Error):
+    def close(self) -> bool:
+        """Delete the Worker rows, and return whether the database was available.
+
+        Rows that remain become stale and are deleted later.
+        """
+        try:
             self._mark_workers_stalled({})
             names = {
                 *self._running_workers,
                 *self._exited_worker_names,
             } - self._stalled_worker_names
             _delete_workers(self._get_worker_queryset().filter(name__in=names))
+        except Error as error:
+            return db.is_transient(error, connections[self._options.database])
+        return True
 
     def _mark_workers_stalled(self, ongoing: dict[str, _WorkerProcess]) -> None:
         now = db.DatabaseNow()

@@ -11,6 +11,7 @@ heartbeats. With `--in-process`, it runs in the same process as the jobs.
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
+from math import inf
 from typing import Any, Protocol
 from uuid import UUID
 
@@ -40,6 +41,8 @@ _RENEWAL_BATCH_SIZE = 500
 # Seconds between polls for cancel requests. A poll is one small indexed query, made
 # only while jobs are running.
 _CANCEL_POLL_INTERVAL_SECONDS = 1.0
+# close() reports an outage if the thread's statements have been running for this long.
+_HUNG_AFTER_SECONDS = 1.5
 
 
 class LeaseKeeperListener(Protocol):
@@ -107,6 +110,9 @@ class LeaseKeeper:
         self._next_cancel_poll_at = 0.0
         # The `clock.now()` time at which to retry after the stack relay has failed.
         self._stack_retry_at = 0.0
+        # Whether the latest poll for cancel requests, or close(), met a database outage.
+        self.has_lost_database = False
+        self._awake_since = clock.now()
         # When the thread must end; None until close() is called.
         self._shutdown_deadline: float | None = None
         self._thread = create_essential_thread(
@@ -161,16 +167,32 @@ class LeaseKeeper:
         self._shutdown_deadline = clock.now() + seconds
         self._wakeup.wake()
         self._thread.join(seconds)
-        return not self._thread.is_alive()
+        if not self._thread.is_alive():
+            return True
+        # The thread may merely be retrying a locked row, or waiting for SQLite's write lock.
+        is_hung = (
+            clock.now() - self._awake_since > _HUNG_AFTER_SECONDS
+            and connections[self._database].vendor != "sqlite"
+        )
+        if is_hung or self._release_retry.is_failing:
+            self.has_lost_database = True
+        return False
 
     def _run_until_closed(self) -> None:
         try:
             self._do_due_work()
             while not self._should_exit():
+                self._awake_since = inf
                 self._wakeup.sleep(self._get_sleep_seconds())
+                self._awake_since = clock.now()
                 self._do_due_work()
             if self._heartbeat is not None:
-                self._heartbeat.close()
+                # The first try may only find that an earlier outage broke the connection.
+                is_available = self._heartbeat.close()
+                if not is_available:
+                    connections.close_all()
+                    is_available = self._heartbeat.close()
+                self.has_lost_database = not is_available
         finally:
             connections.close_all()
 
@@ -310,6 +332,7 @@ class LeaseKeeper:
         with self._cancel_poll_retry, self._statement_timeout:
             for token, ids in jobs.cancel_requested(list(children)).items():
                 self._listener.on_cancel_requested(children[token], token, ids)
+        self.has_lost_database = self._cancel_poll_retry.is_failing
 
     def _try_relay_stacks(self) -> None:
         if self._stack_retry_at <= clock.now() and self._stack_relay.has_due_work:

@@ -103,6 +103,11 @@ class Supervisor:
         self._next_stall_check_at = inf if conf.stall_timeout is None else clock.now()
         self._selector = selectors.DefaultSelector()
 
+    @property
+    def has_lost_database(self) -> bool:
+        """Whether the database was unavailable when the worker last checked, or at its exit."""
+        return self._lease_keeper.has_lost_database
+
     def run(self) -> int:
         """Supervise the child processes until the worker is stopped or has drained its queues.
 

@@ -1,0 +1,41 @@
+"""Predict whether a rate limit will let a job start before a timed worker's time is up."""
+
+from datetime import timedelta
+
+from django.db.models import F, OuterRef, Subquery
+
+from django_leasequeue import db
+from django_leasequeue.concurrency.waiting_lines import WAITING_JOB_ORDERING
+from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
+from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.models import Queue
+from django_leasequeue.models.line import WaitingJob, WaitingLine
+from django_leasequeue.worker.drain import selected_queues_filter
+from django_leasequeue.worker.options import WorkerOptions
+
+_MAX_LINES_TO_READ = 100
+
+
+def will_rate_allow_a_job(options: WorkerOptions, seconds: float) -> bool:
+    """Return whether a job of this worker waits for a rate limit that has room within `seconds`."""
+    entries = (
+        WaitingJob.objects.filter(line=OuterRef("pk"), awaits=F("line"))
+        .filter(selected_queues_filter(options.selection))
+        .exclude(queue__in=Queue.objects.paused().values("name"))
+        .order_by(*WAITING_JOB_ORDERING)
+    )
+    lines = (
+        WaitingLine.objects.using(options.database)
+        .filter(per__isnull=False, wake_at__lt=db.DatabaseNow(seconds))
+        .order_by("wake_at")
+        .values_list(
+            "starts", "per", Subquery(entries.values("limit")[:1]), DATABASE_NOW
+        )
+    )
+    # `wake_at` doesn't settle the question, since a long line is also polled while it is full.
+    return any(
+        RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(limit)
+        < datetime_to_micros(now + timedelta(seconds=seconds))
+        for starts, per, limit, now in lines[:_MAX_LINES_TO_READ]
+        if per and limit
+    )
