@@ -47,7 +47,9 @@ def test_kill_during_a_sweep_changes_nothing(worker_process, announcement, tmp_p
     killed.kill()
     Job.objects.update(priority=0)  # Waits for the server to roll the sweep back.
     assert count_turns() == 0
-    Duty.objects.update(held_until=db.DatabaseNow(-1))
+    # Skip the few seconds for which the dead process keeps its lease.
+    lease = Duty.objects.filter(name="shares", held_until__lte=db.DatabaseNow(4))
+    assert lease.update(held_until=db.DatabaseNow(-1)) == 1
     assert worker_process("--drain", *ONE_THREAD, settings=SETTINGS).wait() == 0
     assert (read_order(tmp_path / "log"), due_times()) == ("abcaba", before)
 

@@ -10,6 +10,7 @@ from django_leasequeue import Dedup, Rate, db
 from django_leasequeue.concurrency import waiting_lines
 from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.shares import sweep as sweep_module
+from django_leasequeue.shares.alternation import MAX_SWEEPS_PASSING
 from tests.support.job_rows import (
     capture_statements,
     claim,
@@ -239,7 +240,7 @@ def test_rounds_alternate_with_older_jobs_without_a_share():
 def test_job_without_a_share_starts_soon_after_those_before_it():
     backdate(flood("a"), 0.6), backdate(flood("-"), 0.3)
     flood("a", 20), flood("b", 20)
-    started = run_one_by_one(sweep_module.MAX_SWEEPS_PASSING + 4, new_sweeper())
+    started = run_one_by_one(MAX_SWEEPS_PASSING + 4, new_sweeper())
     assert "-" in keys(started)
 
 

@@ -36,7 +36,8 @@ class ShareSweeper:
     """Sweeps all queues of the database, unless another process is doing so.
 
     It sends no query until it knows that the worker's queues have shares, from a task's
-    options or from a claimed job. It also sends none while there is no work.
+    options or from a claimed job. An idle process stops once no job with a share is due.
+    Those of paused queues count, so that they are in a fair order when the queue resumes.
     """
 
     def __init__(self, options: WorkerOptions, worker: str) -> None:
