@@ -239,7 +239,7 @@ def test_show(order_task, command, is_shown):
     assert "sleeping until" in others
     assert "5 done" in others
     for output in (text.out, as_json.out):
-        assert (SECRET in output, "last_key" in output) == (is_shown, is_shown)
+        assert (SECRET in output, '"key"' in output) == (is_shown, is_shown)
 
 
 def test_signal_command(order_task, command):
