@@ -563,13 +563,14 @@ class Driver:
 
     def _job_to_row(self, job, steps):
         superseded_by = job.superseded_by
+        # Only a due job with a share may have a `run_at` other than its due time.
+        has_valid_turn = job.share and job.run_at < job.due_at <= _to_datetime(self.now)
         if job.status == "running":
             assert typed_json.loads(self._runs[job.pk, job.claims].args) == job.args
         return {
             **{name: getattr(job, name) for name in _COLUMNS},
             **{name: _to_seconds(getattr(job, name)) for name in _TIME_COLUMNS},
-            # Only a job with a share may have a `run_at` other than its due time.
-            "run_at": _to_seconds(job.due_at if job.share else job.run_at),
+            "run_at": _to_seconds(job.due_at if has_valid_turn else job.run_at),
             "arg": job.args[0],
             "next_arg": job.next_args and job.next_args[0],
             "errors": len(job.errors),

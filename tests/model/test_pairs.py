@@ -40,6 +40,7 @@ DEFAULT_SCENARIOS = [
     "signals-running-wait",
     "signals-suspended-suspend-atomic",
     "signals-woken-timeout",
+    "shares-free-first-change",
     "transactions-running-cancel_rerun-success",
 ]
 
