@@ -20,7 +20,6 @@ from uuid import UUID
 from django.apps import apps
 from django.db import connection, transaction
 from django.db.models import QuerySet
-from django_leasequeue.shares.sweep import Sweeper
 
 from django_leasequeue import (
     Concurrency,
@@ -45,6 +44,7 @@ from django_leasequeue.exceptions import (
 )
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
+from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Blocked, StepKind
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run.steps import BaseStepStore
