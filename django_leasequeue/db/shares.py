@@ -146,11 +146,16 @@ class ShareStatements:
         """
         parameters: dict[str, object] = {}
         if self._vendor == "postgresql":
+            # With only a variable limit, the planner expects a tenth of the backlog, and
+            # spends far longer on JIT compilation than the query takes.
+            arguments = {name: f"r.{name}" for name in names}
+            arguments["size"] = str(max(request.limit for request in requests))
             sql = f"""
                 SELECT job.* FROM JSON_TO_RECORDSET(%(requests)s::json) r(
                     share text, blocked int2, queue text, priority int2,
                     run_at timestamptz, id int8, size int8)
-                CROSS JOIN LATERAL ({select.format_map({name: f"r.{name}" for name in names})}) job
+                CROSS JOIN LATERAL (
+                    SELECT * FROM ({select.format_map(arguments)}) jobs LIMIT r.size) job
             """
             records = [dict(zip(names, row, strict=True)) for row in values]
             parameters["requests"] = json.dumps(records, default=str)
