@@ -27,9 +27,9 @@ class Position(NamedTuple):
     # The counts must come first, since jobs/step_reports.py reads only the start of the JSON.
     done: int
     total: int
-    source: str
     key: str | None = None
     last_key: str | None = None
+    source: str = ""
 
 
 # Each item with its value for `Position.key`.
@@ -49,7 +49,7 @@ class SequenceSource:
         )
 
     def get_start(self) -> Position:
-        return Position(0, len(self._items), self.description)
+        return Position(0, len(self._items), source=self.description)
 
     def read_batch(self, position: Position, size: int) -> Batch:
         return [
@@ -69,10 +69,12 @@ class QuerySetSource:
     def get_start(self) -> Position:
         last = self._queryset.prefetch_related(None).last()
         if last is None:
-            return Position(0, 0, self.description)
+            return Position(0, 0, source=self.description)
         # Without an upper bound, a loop that adds rows to its own table would never end.
         last_key = self._get_key(last)
-        return Position(0, self._queryset.count(), self.description, last_key=last_key)
+        return Position(
+            0, self._queryset.count(), last_key=last_key, source=self.description
+        )
 
     def read_batch(self, position: Position, size: int) -> Batch:
         if position.key == position.last_key:
