@@ -102,6 +102,7 @@ SQL_TESTS = _test_paths(
     "steps",
     "durable_waits",
     "loops",
+    "rate_forecast",
     "shares_sweep",
     "queue_pauses",
     "claimed_job_schedule",
