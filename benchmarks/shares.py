@@ -24,6 +24,7 @@ from django_leasequeue import clock
 from tests.support.databases.servers import stop_on_signals
 
 MEASURES = ("floods", "weights", "tenants")
+TASKS = ("insert", "request", "noop")
 WEIGHTS = (1, 3, 10)
 # The number of the jobs that start the workers. New tenants' jobs have lower numbers.
 WARM_UP = -1
@@ -67,7 +68,7 @@ class Benchmark:
             *("floods", "wait just after", "median wait", "longest wait"),
             *("floods end", "without shares", "ratio"),
         )
-        for count in (1, 12):
+        for count in self.options.floods:
             plain, fair, first_waits, waits = [], [], [], []
             for _ in range(self.options.turns):
                 plain.append(self.run_floods(count, has_shares=False)[0])
@@ -232,8 +233,9 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     add("--db", choices=DATABASE_KINDS, default="postgres", help="database (postgres)")
     add("--n", type=int, default=100_000, help="number of jobs (100000)")
     add("--tenants", type=int, default=10_000, help="number of tenants (10000)")
-    add("--task", choices=("insert", "noop"), default="insert", help="task (insert)")
+    add("--task", choices=TASKS, default="insert", help="task (insert)")
     add("--processes", type=int, default=2, help="processes of four threads (2)")
+    add("--floods", type=int, nargs="+", default=(1, 12), help="flood counts (1 12)")
     add("--turns", type=int, default=1, help="repetitions of the floods (1)")
     add("--limit", type=int, help="give each flood a concurrency key with this limit")
     add("--snapshot", action="store_true", help="hold an old snapshot (PostgreSQL)")

@@ -37,6 +37,14 @@ def insert(number: int) -> None:
         InsertedRow.objects.create(number=number)
 
 
+@task(name="request")
+def request(number: int) -> None:
+    """Wait for 10 ms, as for a fast remote service, and insert one row."""
+    record_start(number)
+    time.sleep(0.01)
+    InsertedRow.objects.create(number=number)
+
+
 @task(name="read_and_write")
 def read_and_write(number: int) -> None:
     """Read a row, save it and count the neighboring rows."""
