@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.db import router
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 
 from django_leasequeue import storable_text
 from django_leasequeue.clock import Duration
@@ -444,7 +444,7 @@ class JobContext(DjangoContext):
     def each(
         self,
         name: str,
-        items: QuerySet[Any, T] | Sequence[T],
+        items: QuerySet[Model, T] | Sequence[T],
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,
     ) -> Iterator[T]:
@@ -463,7 +463,7 @@ class JobContext(DjangoContext):
     def aeach(
         self,
         name: str,
-        items: QuerySet[Any, T] | Sequence[T],
+        items: QuerySet[Model, T] | Sequence[T],
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,
     ) -> AsyncIterator[T]:

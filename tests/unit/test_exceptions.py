@@ -28,6 +28,8 @@ EXAMPLES = [
     exceptions.JobCancelled(41),
     exceptions.JobTimeout(30, killed_after=35.2),
     exceptions.StepRefused(41, "charge", "a transaction is open"),
+    exceptions.SignalTimeout(41, "approval"),
+    exceptions.SignalRefused(41, "approval", "the job has failed"),
     exceptions.UnsupportedResult("Unsupported type: <class 'object'>"),
     exceptions.WorkersLost("killed by SIGKILL"),
     exceptions.TransactionLeftOpen("left open"),
@@ -48,6 +50,8 @@ def test_every_error_has_an_example():
         for _, cls in inspect.getmembers(exceptions, inspect.isclass)
         if cls.__module__ == exceptions.__name__
     }
+    # This one must pass a task's `except Exception`.
+    classes.remove(exceptions.JobSuspended)
     assert {type(error) for error in EXAMPLES} == classes - {LeaseQueueError}
     assert all(issubclass(cls, LeaseQueueError) for cls in classes)
 

@@ -60,7 +60,7 @@ class SequenceSource:
 class QuerySetSource:
     """The rows of a queryset, whose position is a primary key."""
 
-    def __init__(self, queryset: QuerySet[Any]) -> None:
+    def __init__(self, queryset: QuerySet[Model]) -> None:
         _check_queryset(queryset)
         self._queryset = queryset.order_by("pk")
         self.description = f"rows of {queryset.model._meta.label}"
@@ -121,7 +121,7 @@ def _get_checksum(items: Sequence[Any]) -> int:
     return checksum
 
 
-def _check_queryset(queryset: QuerySet[Any]) -> None:
+def _check_queryset(queryset: QuerySet[Model]) -> None:
     pk = queryset.model._meta.pk
     ordering = get_ordering(queryset)
     if is_sliced(queryset):

@@ -22,7 +22,7 @@ def pause_queue(ended):
     Queue.objects.pause(ended.queue, until=3600)
 
 
-@task(atomic=True, max_attempts=2, on_retry=pause_queue)
+@task(atomic=True, timeout=20, max_attempts=2, on_retry=pause_queue)
 def throttled_atomic():
     Queue.objects.pause("rolled-back", until=3600)
     raise ConnectionError("429")
