@@ -69,6 +69,7 @@ def test_auto_refresh_can_be_paused_and_resumed(dashboard_page):
     assert "Not refreshed." not in dashboard_page.text()
 
 
+@pytest.mark.slow
 def test_shows_message_when_server_is_unreachable(dashboard_page):
     dashboard_page.run(
         "window.real = window.fetch; window.fetch = () => Promise.reject(new Error())"
@@ -83,6 +84,7 @@ def test_shows_message_when_server_is_unreachable(dashboard_page):
     assert "can't be reached" not in dashboard_page.text()
 
 
+@pytest.mark.slow
 def test_shows_message_when_session_has_ended(dashboard_page):
     dashboard_page.driver.delete_all_cookies()
     eventually(lambda: "Reload the page to log in" in dashboard_page.text())

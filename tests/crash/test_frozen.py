@@ -56,6 +56,7 @@ def test_resumed_worker_discards_stale_outcome_and_takes_new_jobs(
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
+@pytest.mark.slow
 def test_resumed_worker_detects_lost_lease_at_next_renewal(
     worker_process, announcement, mode
 ):

@@ -55,6 +55,7 @@ def test_each_child_runs_at_most_max_jobs(worker, run_recorder):
     assert "stopped claiming jobs: it has run" in process.output
 
 
+@pytest.mark.slow
 def test_long_job_continues_while_replacement_child_runs(
     worker, announcement, run_recorder
 ):
@@ -81,6 +82,7 @@ def test_long_job_continues_while_replacement_child_runs(
     assert status_counts() == {Status.SUCCEEDED: 9}
 
 
+@pytest.mark.slow
 def test_job_is_recovered_if_retiring_child_is_killed(
     worker, announcement, run_recorder
 ):

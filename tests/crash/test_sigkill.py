@@ -52,6 +52,7 @@ def test_killed_childs_job_runs_again_and_other_child_is_unaffected(
     assert "was lost: killed by SIGKILL" in process.output
 
 
+@pytest.mark.slow
 def test_job_killed_while_running_does_not_expire(worker, announcement):
     expiring = tasks.announce_then_wait.using(expires=3600)
     ran, waited = (expiring.dispatch(announcement.path, word).job for word in "ab")
@@ -85,6 +86,7 @@ def test_killed_childs_job_becomes_pending_without_a_claim(worker, announcement)
     assert events[1:] == [("claimed", None), ("worker_lost", "killed by SIGKILL")]
 
 
+@pytest.mark.slow
 def test_killed_idle_child_is_reaped_and_replaced(worker):
     process = worker("--processes=2")
     eventually(lambda: process.output.count("is ready as worker") == 2)
@@ -151,6 +153,7 @@ def test_job_of_killed_worker_is_recovered_when_lease_expires(worker, announceme
     assert events[1:] == ["claimed", "worker_lost", "claimed", "succeeded"]
 
 
+@pytest.mark.slow
 def test_idle_worker_recovers_expired_lease_automatically(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     killed = worker()

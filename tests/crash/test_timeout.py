@@ -193,6 +193,7 @@ def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
     assert "its process was killed after" in values["errors"][0]["message"]
 
 
+@pytest.mark.slow
 def test_killed_attempt_is_retried_while_attempts_remain(supervise, announcement):
     job = timeout_tasks.sleep_twice.dispatch(announcement.path).job
     with supervise(threads=1) as supervised:
@@ -271,6 +272,7 @@ def test_a_killed_child_leaves_no_statement_running(worker, announcement):
         eventually(lambda: not slow.is_running())
 
 
+@pytest.mark.slow
 def test_other_jobs_of_killed_child_run_again_without_using_an_attempt(
     worker, announcement
 ):
@@ -320,6 +322,7 @@ def test_other_children_are_unaffected_by_the_kill(supervise, announcement):
         wait_until_succeeded(other)
 
 
+@pytest.mark.slow
 def test_drain_exits_with_error_if_a_job_was_killed(worker, announcement):
     timeout_tasks.sleep_in_c.dispatch(announcement.path)
     good = tasks.add.dispatch(1, 1).job
@@ -329,6 +332,7 @@ def test_drain_exits_with_error_if_a_job_was_killed(worker, announcement):
     assert "Drained: 1 succeeded, 1 failed." in process.output
 
 
+@pytest.mark.slow
 def test_child_runs_callbacks_of_a_job_whose_process_was_killed(
     supervise, announcement
 ):

@@ -732,6 +732,7 @@ def test_works_alongside_django_extensions(drain, tmp_path):
     assert (code, row(job)["status"]) == (0, Status.SUCCEEDED), output
 
 
+@pytest.mark.slow
 def test_reload_uses_changed_code_immediately(worker_process, tmp_path):
     """Reloading works while a job is running, and after a save that broke the import."""
     module = tmp_path / "changing_tasks.py"

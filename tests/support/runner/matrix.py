@@ -274,6 +274,88 @@ CELERY_BEAT_PACKAGES = [
     "django-timezone-field==7.2.2",
     "python-crontab==3.4.0",
 ]
+# The files that only the full matrix runs on each server, so that CI ends in time on a slow
+# machine. The default run has each of them on SQLite and on at least one other server.
+MATRIX_ONLY_TESTS = {
+    "postgres": [
+        *_test_paths(
+            "database",
+            "arguments",
+            "dedup_cases",
+            "durable_waits",
+            "eager",
+            "group_list",
+            "loops",
+            "resume_plan",
+            "retry",
+            "run_counter",
+            "schedule_editing",
+            "schedule_firing",
+            "share_reports",
+            "step_reports",
+            "task_history",
+            "trends",
+            "why",
+            "workflow_graph",
+            "lease_release",
+            "cancel",
+        ),
+        *_test_paths("concurrency", "resume", "schedule_editing", "stack_requests"),
+    ],
+    "mariadb": [
+        *_test_paths(
+            "database",
+            "atomic",
+            "connection_limit",
+            "connections",
+            "dedup_transactions",
+            "dispatch_many",
+            "errors",
+            "expiry",
+            "followers",
+            "groups",
+            "lease_keeper",
+            "models",
+            "monitoring",
+            "notify",
+            "outcome_writer",
+            "project_connections",
+            "queue_pauses",
+            "runner",
+            "scheduler",
+            "send_signal",
+            "shared_connections",
+            "without_migrations",
+        ),
+    ],
+    "mysql": [
+        *_test_paths(
+            "database",
+            "eager",
+            "error_filter",
+            "idle_watch",
+            "lanes",
+            "session_reset",
+            "settle",
+            "shares_sweep",
+            "snapshot_holders",
+        ),
+        *_test_paths(
+            "concurrency",
+            "change",
+            "dedup_interleavings",
+            "expiry",
+            "rates",
+            "resume",
+            "retry",
+            "schedule_editing",
+            "selection",
+            "stack_requests",
+        ),
+        *_test_paths("crash", "half_open"),
+        *CELERY_DATABASE_TESTS,
+    ],
+}
 # The parts of the suite in starting order. The slowest start first, so that all finish together.
 PARTS = [
     "kills",
@@ -359,7 +441,17 @@ def default_parts(database, *, is_matrix=False):
             parts["kills"] += _test_paths("crash", "platforms")
         if server_kind(database) == "postgres" or is_matrix:
             parts["kills"] += FULL_OR_READ_ONLY_SERVER_TESTS
-    return parts
+    return parts if is_matrix else _without_matrix_only_tests(parts, database)
+
+
+def _without_matrix_only_tests(parts, database):
+    excluded = MATRIX_ONLY_TESTS[server_kind(database)]
+    # pytest's --ignore applies to the files of a directory, but not to a file that is named.
+    return {
+        name: _without(kept, *excluded)
+        for name, paths in parts.items()
+        if (kept := [path for path in paths if path not in excluded])
+    }
 
 
 def full_matrix_parts(database, *, is_newest, is_oldest):
