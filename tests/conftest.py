@@ -52,6 +52,8 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        # Collect less often than by default, which saves time in every test.
+        gc.set_threshold(20_000)
         gc.enable()
 
 

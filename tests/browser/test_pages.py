@@ -50,6 +50,7 @@ def test_stored_markup_is_displayed_as_text(visitor):
 
 
 @use_custom_admin_site
+@pytest.mark.slow
 def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
     """This uses the admin's "select all" script, on a custom AdminSite."""
     JobFactory.create_batch(3)

@@ -50,6 +50,7 @@ def get_error(result):
     return type(result.get(DEADLINE, propagate=False))
 
 
+@pytest.mark.slow
 def test_each_process_runs_one_task_at_a_time(start_worker, announcement):
     """This also checks the signals of the processes, and the task's name in the metrics."""
     words = ["a", "b", "c"]
@@ -71,6 +72,7 @@ def test_each_process_runs_one_task_at_a_time(start_worker, announcement):
     assert f'task="{worker_tasks.keep_state.name}"' in metrics
 
 
+@pytest.mark.slow
 def test_crash_fails_only_its_own_task(start_worker, announcement, errback):
     finished = [add.delay(1, number) for number in range(5)]
     victim = wait.apply_async((announcement.path, "victim"), link_error=errback)

@@ -35,6 +35,7 @@ def start_worker(worker_process, settings):
             worker.kill()
 
 
+@pytest.mark.slow
 def test_supervised_worker_reports_each_job_while_all_threads_hang(
     start_worker, announcement
 ):

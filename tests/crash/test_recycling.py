@@ -40,6 +40,7 @@ def stop(process):
     assert process.wait() == 0
 
 
+@pytest.mark.slow
 def test_each_child_runs_at_most_max_jobs(worker, run_recorder):
     dispatch_recording_jobs(run_recorder, 12)
     process = worker("--processes=1", "--threads=2", "--max-jobs=5", "--drain")
@@ -116,6 +117,7 @@ def test_shutdown_waits_for_retiring_and_replacement_child(
     assert (row(job)["status"], row(job)["claims"]) == (Status.SUCCEEDED, 1)
 
 
+@pytest.mark.slow
 def test_child_exceeding_max_memory_is_replaced(worker, announcement, run_recorder):
     """A child is only replaced after it has run a job, and its running jobs always finish first."""
     job = worker_tasks.leak_memory.dispatch(announcement.path, 200).job

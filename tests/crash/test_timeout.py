@@ -310,6 +310,7 @@ def test_other_jobs_of_killed_child_run_again_without_using_an_attempt(
     assert "was lost" not in process.output
 
 
+@pytest.mark.slow
 def test_other_children_are_unaffected_by_the_kill(supervise, announcement):
     job = timeout_tasks.sleep_in_c.dispatch(announcement.path).job
     with supervise(processes=2, threads=1):

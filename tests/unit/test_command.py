@@ -54,8 +54,17 @@ def test_every_file_is_run_once():
         assert count_runs_per_file(parts) == Counter(with_a_server - {*elsewhere})
 
 
+def test_files_left_to_the_matrix_run_on_another_server():
+    on_servers = set()
+    for database in set(DATABASES) - {"sqlite"}:
+        on_servers.update(count_runs_per_file(matrix.default_parts(database)))
+    for files in matrix.MATRIX_ONLY_TESTS.values():
+        assert set(files) <= on_servers
+
+
 def test_tests_skipped_on_mysql_run_on_mariadb():
     expected = {*matrix.SQL_TESTS, *matrix.DATABASE_SPECIFIC_TESTS}
+    expected -= {*matrix.MATRIX_ONLY_TESTS["mariadb"]}
     assert expected <= set(count_runs_per_file(matrix.default_parts("mariadb-11.8")))
 
 

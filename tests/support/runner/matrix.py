@@ -216,9 +216,9 @@ COMMAND_TESTS = _test_paths(
     "supervisor",
 )
 ADMIN_TESTS = "tests/admin"
-# Tests that compare the queue with the reference model. They run on SQLite and
-# PostgreSQL, and in the full matrix on every database. The fixed examples are fast
-# enough to run on MariaDB too.
+# Tests that compare the queue with the reference model. They run on SQLite, and in the full
+# matrix on every database. By default, PostgreSQL runs the pairs and the fixed examples, and
+# MariaDB runs the examples.
 MODEL_TESTS = "tests/model"
 MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
 # Tests that depend on the Django version but only store and read rows, such as those of
@@ -281,6 +281,9 @@ MATRIX_ONLY_TESTS = {
         *_test_paths(
             "database",
             "arguments",
+            "schedule_plans",
+            "steps",
+            "remove_prune",
             "dedup_cases",
             "durable_waits",
             "eager",
@@ -300,7 +303,6 @@ MATRIX_ONLY_TESTS = {
             "lease_release",
             "cancel",
         ),
-        *_test_paths("concurrency", "resume", "schedule_editing", "stack_requests"),
     ],
     "mariadb": [
         *_test_paths(
@@ -340,20 +342,8 @@ MATRIX_ONLY_TESTS = {
             "shares_sweep",
             "snapshot_holders",
         ),
-        *_test_paths(
-            "concurrency",
-            "change",
-            "dedup_interleavings",
-            "expiry",
-            "rates",
-            "resume",
-            "retry",
-            "schedule_editing",
-            "selection",
-            "stack_requests",
-        ),
         *_test_paths("crash", "half_open"),
-        *CELERY_DATABASE_TESTS,
+        *_test_paths("celery", "results", "revoke", "sending", "serializers"),
     ],
 }
 # The parts of the suite in starting order. The slowest start first, so that all finish together.
@@ -430,7 +420,7 @@ def default_parts(database, *, is_matrix=False):
         parts["celery"] += CELERY_CRASH_TESTS
         parts["statements"] += EXTRA_POSTGRES_TESTS
         if not is_matrix:
-            parts["model"] = [MODEL_TESTS]
+            parts["model"] = _test_paths("model", "examples", "pairs")
     if server_kind(database) == "mariadb":
         parts["statements"] += MODEL_EXAMPLE_TESTS
     if server_kind(database) == "mysql" and not is_matrix:
@@ -446,11 +436,9 @@ def default_parts(database, *, is_matrix=False):
 
 def _without_matrix_only_tests(parts, database):
     excluded = MATRIX_ONLY_TESTS[server_kind(database)]
-    # pytest's --ignore applies to the files of a directory, but not to a file that is named.
     return {
-        name: _without(kept, *excluded)
+        name: [path for path in paths if path not in excluded]
         for name, paths in parts.items()
-        if (kept := [path for path in paths if path not in excluded])
     }
 
 
