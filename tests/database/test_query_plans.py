@@ -223,7 +223,9 @@ def test_listing_lanes_only_reads_selected_queues(queues):
     assert {lane.queue for lane in lanes} == set(queues) - {"empty"}
     assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
     share = (len(lanes) + len(queues)) / len(all_lanes)
-    assert statement.rows_read <= 2 * share * all_queues_statement.rows_read, statement
+    # The probes for limited jobs, waiting lines and timed pauses don't shrink with the queues.
+    lane_rows = statement.rows_read - 3
+    assert lane_rows <= 2 * share * all_queues_statement.rows_read, statement
 
 
 @pytest.mark.parametrize("queues, exclude", [("*", ""), ("q1,q2", ""), ("*", "q0,q1")])
