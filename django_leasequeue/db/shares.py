@@ -101,7 +101,7 @@ class ShareStatements:
     def _range_heads_sql(self) -> str:
         """Return a WITH clause that defines `heads`, the first `run_at` of each range."""
         if self._vendor == "mysql":
-            # See MySQLStatements.lanes_sql() for the odd condition.
+            # See MySQLStatements.lanes_sql() for why the status is compared as a range.
             return f"""WITH heads AS (
                 SELECT {_RANGE_SQL}, MIN(run_at) AS run_at FROM {self._hint("leasequeue_token")}
                 WHERE status >= 'pending' AND status <= 'pending'
@@ -179,11 +179,13 @@ class ShareStatements:
         self, queue: str, priority: int, before: datetime, limit: int
     ) -> list[tuple[int, int]]:
         """Return (run_at, id) of a lane's first ready jobs without a share, in claim order."""
+        # `before` must precede the condition for due jobs. Older versions of SQLite end the
+        # index scan at the first upper bound that they find, and would read the whole backlog.
         sql = " UNION ALL ".join(
             f"""SELECT * FROM (
                 SELECT {self._micros_sql("run_at")} AS due, id FROM {self._hint(index)}
-                WHERE {self._statements.due_jobs_condition(limited)} AND share IS NULL
-                    AND run_at > %(earliest)s AND run_at < %(before)s
+                WHERE run_at > %(earliest)s AND run_at < %(before)s
+                    AND {self._statements.due_jobs_condition(limited)} AND share IS NULL
                 ORDER BY {LANE_ORDER_SQL} LIMIT {limit:d}) jobs WHERE due IS NOT NULL"""
             for limited, index in (
                 (False, "leasequeue_claim"),
