@@ -721,7 +721,7 @@ class Step(models.Model):
     # increments that value, the step runs again.
     round = models.PositiveIntegerField(_("round"))
     name = ExactCharField(_("name"), max_length=MAX_STEP_NAME_LENGTH)
-    # The step's return value, the signal's value, or the loop's {"done", "total", "key"}.
+    # The step's return value, the signal's value, or the loop's Position (loop_sources.py).
     result = JSONTextField(_("result"), null=True)
     # The duration of the step. For the other kinds, the time from `recorded_at` to `ended_at`.
     seconds = models.FloatField(_("seconds"))

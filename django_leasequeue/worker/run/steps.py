@@ -232,7 +232,7 @@ class StepRunner:
         self.check_not_suspended()
 
     def check_not_suspended(self) -> None:
-        """Raise JobSuspended if the run is only meant to unwind."""
+        """Raise JobSuspended if a sleep, wait or loop has already suspended the job."""
         if self.context.suspension is not None:
             raise JobSuspended(f"Job {self.job.id} continues in a later run.")
 
