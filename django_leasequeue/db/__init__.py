@@ -25,9 +25,9 @@ from django_leasequeue.db.claims import (
     RawTimestamp,
     filter_from_start,
     get_claimed_rows,
-    get_lanes_and_wake_delay,
     get_pending_lanes,
     lock_due_jobs,
+    poll_lanes,
     start_due_jobs,
     start_locked_jobs,
 )

@@ -202,15 +202,15 @@ def get_pending_lanes(
 
     Paused queues are excluded. If `queues` is given, only these queues are read.
     """
-    return get_lanes_and_wake_delay(rows, queues).lanes
+    return poll_lanes(rows, queues).lanes
 
 
-def get_lanes_and_wake_delay(
+def poll_lanes(
     rows: QuerySet[Job],
     queues: Sequence[str] | None,
     memory: ClaimMemory | None = None,
 ) -> LanePoll:
-    """Return the queues and priorities that have jobs, and when to check blocked jobs.
+    """Return the lanes that have jobs, when to check blocked jobs, and when a pause ends.
 
     A caller that polls repeatedly passes its `memory`.
     """

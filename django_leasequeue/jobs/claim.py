@@ -243,7 +243,7 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     """
     selection = request.selection
     queues = None if selection.has_wildcard else selection.named_queues
-    poll = partial(db.get_lanes_and_wake_delay, rows, queues, request.memory)
+    poll = partial(db.poll_lanes, rows, queues, request.memory)
     lanes, line_due_in, resume_in = poll()
     if resume_in is not None and resume_in <= 0:
         queue_pauses.clear_ended_pauses(rows)

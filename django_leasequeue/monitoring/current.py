@@ -280,7 +280,7 @@ def read_queues(
     Otherwise the first `limit` queues are listed, by default MAX_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
-    lanes, line_due_in, _ = db.get_lanes_and_wake_delay(rows, sorted(set(only)) or None)
+    lanes, line_due_in, _ = db.poll_lanes(rows, sorted(set(only)) or None)
     need_workers = {lane.queue for lane in lanes if lane.due_in_seconds <= 0}
     queue_rows = read_queue_rows(Queue.objects.using(using).order_by())
     paused = {row.name: row for row in queue_rows if row.paused_at}

@@ -518,7 +518,7 @@ def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
     get_lanes = db.get_pending_lanes
     monkeypatch.setattr(
         db,
-        "get_lanes_and_wake_delay",
+        "poll_lanes",
         lambda rows, queues, memory: (
             [
                 lane._replace(may_have_concurrency_keys=False)

@@ -40,7 +40,7 @@ class TrackingWorker:
         """Return the lanes that have jobs."""
         queues = None if self.selection.has_wildcard else self.selection.named_queues
         rows = Job.objects.using("default")
-        return db.get_lanes_and_wake_delay(rows, queues, self.memory)[0]
+        return db.poll_lanes(rows, queues, self.memory)[0]
 
     def recover(self):
         rows = Job.objects.using("default")

@@ -23,14 +23,14 @@ RACE_WINDOW_SECONDS = 0.002
 def main():
     from django_leasequeue import db
 
-    original = db.get_lanes_and_wake_delay
+    original = db.poll_lanes
 
     def delayed(*args):
         result = original(*args)
         time.sleep(RACE_WINDOW_SECONDS)
         return result
 
-    db.get_lanes_and_wake_delay = delayed
+    db.poll_lanes = delayed
     for line in sys.stdin:
         request = json.loads(line)
         use_database(request["file"], request["mode"])
