@@ -118,6 +118,17 @@ def wait_for_success(process):
     return output
 
 
+@pytest.fixture
+def run(start):
+    """Return a function that runs lines of Python in one version, and waits for their success."""
+
+    def run(version, *lines):
+        imports = "from django_leasequeue.models import Job, Queue, Step"
+        wait_for_success(start(version, script="\n".join([imports, *lines])))
+
+    return run
+
+
 def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     start, announcement, monkeypatch, tmp_path
 ):
@@ -413,11 +424,7 @@ def get_old_version_child(process):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unpacked", ["0.1.0", "0.2.0.dev0"], indirect=True)
-def test_old_processes_beside_a_timed_pause(start, tmp_path):
-    def run(version, *lines):
-        imports = "from django_leasequeue.models import Queue"
-        wait_for_success(start(version, script="\n".join([imports, *lines])))
-
+def test_old_processes_beside_a_timed_pause(run, tmp_path):
     drain = "call_command('runjobs', '--drain', '--in-process')"
     run(
         "new",
@@ -438,11 +445,7 @@ def test_old_processes_beside_a_timed_pause(start, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unpacked", ["0.1.0", "0.2.0.dev0"], indirect=True)
-def test_old_processes_beside_jobs_that_wait_for_signals(start):
-    def run(version, *lines):
-        imports = "from django_leasequeue.models import Job, Step"
-        wait_for_success(start(version, script="\n".join([imports, *lines])))
-
+def test_old_processes_beside_jobs_that_wait_for_signals(run):
     drain = "call_command('runjobs', '--drain', '--in-process')"
     run(
         "new",
@@ -466,3 +469,26 @@ def test_old_processes_beside_jobs_that_wait_for_signals(start):
         drain,
         "assert Job.objects.get().result == 'yes'",
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unpacked", ["0.1.0", "0.2.0.dev0"], indirect=True)
+def test_old_worker_beside_a_timed_worker(
+    run, start, announcement, monkeypatch, tmp_path
+):
+    run("new", "call_command('migrate', verbosity=0)", "tasks.fill_more(path)")
+    monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
+    workers = [
+        start(version, "runjobs", option, "--threads=2", "--verbosity=0")
+        for version, option in [("old", "--drain"), ("new", "--for=5m")]
+    ]
+    # Block all jobs until each worker is running one.
+    processes = set()
+    while len(processes) < len(workers):
+        processes.add(announcement.wait())
+    announcement.release(1000)
+    for worker in workers:
+        wait_for_success(worker)
+    runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
+    assert len(runs) == len({word for word, _ in runs}) == 200
+    assert {version for _, version in runs} == {"old", "new"}
