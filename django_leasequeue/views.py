@@ -245,9 +245,7 @@ class RunJobsView(_TokenView):
         )
 
     def _build_worker_options(self) -> WorkerOptions:
-        queues, exclude = (
-            ",".join(as_name_tuple(names)) for names in (self.queues, self.exclude)
-        )
+        queues, exclude = self._join_names("queues"), self._join_names("exclude")
         selection, database = QueueSelection.parse(queues, exclude), self.database
         if not database and selection.named_queues:
             advice = "Add a view for each database."
@@ -266,6 +264,16 @@ class RunJobsView(_TokenView):
             drain=True,
             in_web_process=True,
         )
+
+    def _join_names(self, name: str) -> str:
+        """Return an attribute's queue names, separated by commas."""
+        value = getattr(self, name)
+        try:
+            return ",".join(as_name_tuple(value))
+        except TypeError:
+            raise TypeError(
+                f"{name} must be a string or a list of queue names, not {value!r}."
+            ) from None
 
     def _get_count(self, name: str) -> int:
         """Return an integer attribute, which defaults to the setting of the same name."""

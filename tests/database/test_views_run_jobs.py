@@ -121,6 +121,8 @@ def test_wrong_use():
         ({"threads": 0}, "threads must be at least 1"),
         ({"threads": "2"}, "threads must be an integer"),
         ({"queues": []}, "queue"),
+        ({"queues": [1]}, "queues must be a string or a list of queue names"),
+        ({"exclude": None}, "exclude must be a string or a list of queue names"),
         ({"database": "gone"}, "not in DATABASES"),
     ]:
         with pytest.raises(ImproperlyConfigured, match=message):
