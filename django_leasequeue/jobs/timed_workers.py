@@ -27,7 +27,7 @@ from django_leasequeue.time_formats import format_duration
 if TYPE_CHECKING:
     from django_leasequeue.models import TimedWorker
 
-# A timed worker is forgotten this many seconds after its last start. Some hosts offer
+# Seconds to keep a timed worker's row after its last start. Some hosts offer
 # only one cron call a day.
 _RETENTION_SECONDS = 3 * 24 * 3600.0
 # Starts within this many seconds count as one, as when several hosts share a crontab.
@@ -50,7 +50,7 @@ class TimedWorkerStatus(NamedTuple):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether there is no reason to expect another start soon."""
+        """Whether the worker has missed two starts, plus a grace period."""
         return self.seconds_since_start > 2 * self.interval + _GRACE_SECONDS
 
     def takes(self, queue: str) -> bool:
@@ -77,7 +77,7 @@ class TimedWorkerStatus(NamedTuple):
 
 
 def filter_recent_timed_workers(using: str) -> QuerySet[TimedWorker]:
-    """Return the rows of the timed workers that aren't forgotten yet."""
+    """Return the rows of the timed workers that started within the retention period."""
     return _get_rows(using).filter(
         last_started_at__gt=db.DatabaseNow(-_RETENTION_SECONDS)
     )

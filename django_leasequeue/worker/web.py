@@ -39,7 +39,7 @@ Status = Literal["drained", "time_up", "busy", "error"]
 
 
 class RunReport(NamedTuple):
-    """Why a call has ended, its runs by outcome, and how many of its jobs are still running."""
+    """A call's result: its status, its runs by outcome, and the number of jobs still running."""
 
     status: Status
     counts: dict[str, int]
@@ -120,7 +120,7 @@ class _WorkerThread(threading.Thread):
                 self._run_worker()
         except BaseException:  # Importing a task module may even raise SystemExit.
             self._has_failed = True
-            # That check also passes if the database is unreachable.
+            # The migration check may have passed only because the database was unreachable.
             _check_migrations.cache_clear()
             logger.exception("RunJobsView could not run jobs.")
         finally:

@@ -256,7 +256,7 @@ class Claimer:
     def _expects_rate_limited_jobs(self, claim: ClaimResult) -> bool:
         """Return whether a timed worker should wait for a rate limit after an empty claim.
 
-        Otherwise a rate of ten jobs a second would allow only ten for each of its starts.
+        Otherwise a rate of ten jobs a second would allow only ten jobs per cron call.
         """
         duration, due_in = self._options.duration, claim.seconds_until_due
         if duration is None or due_in is None or claim.jobs:

@@ -110,7 +110,7 @@ class Executor:
                 options.threads, self._run_sync_job, self._on_capacity_freed
             )
         except TooManyThreads:
-            # A web process outlives this error.
+            # Stop the threads started above, since a web process outlives this error.
             self._outcome_writer.close(_THREAD_JOIN_TIMEOUT_SECONDS)
             self.timeout_policy.close()
             raise

@@ -32,7 +32,7 @@ def will_rate_allow_a_job(options: WorkerOptions, seconds: float) -> bool:
             "starts", "per", Subquery(entries.values("limit")[:1]), DATABASE_NOW
         )
     )
-    # `wake_at` doesn't settle the question, since a long line is also polled while it is full.
+    # `wake_at` alone isn't enough, since a long line is also polled while it is full.
     return any(
         RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(limit)
         < datetime_to_micros(now + timedelta(seconds=seconds))
