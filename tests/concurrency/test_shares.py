@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.jobs import selection
+from django_leasequeue.jobs import expiry, selection
 from django_leasequeue.models import Job
 from django_leasequeue.shares import moves
 from django_leasequeue.shares.moves import MoveWriter
@@ -154,6 +154,31 @@ def test_action_waits_for_a_sweep(monkeypatch, action, options):
         result = getattr(Job.objects.filter(share="a"), action)(**options)
         pause.resume()
     assert (result.busy, keys(claim())) == (set(), "b")
+
+
+def run_expiry_checks():
+    rows = Job.objects.using("default")
+    expiry.get_expiry_checks(rows).update(check_at=db.DatabaseNow(-1))
+    expiry.sweep_expired_jobs(rows)
+
+
+@pytest.mark.parametrize(
+    "step", ["write", pytest.param("_update_times", marks=needs_row_locks)]
+)
+def test_jobs_that_expire_during_a_sweep_are_cancelled_and_cost_no_turns(step):
+    flood("a", 6)
+    expired = Job.objects.filter(pk__in=flood("b", 4, expires=3600))
+    flood("b", 2)
+    expired.update(expires_at=db.DatabaseNow(-1))
+    before = due_times()
+    with paused(MoveWriter, step) as pause, in_thread(sweep):
+        pause.wait()
+        run_expiry_checks()
+        pause.resume()
+    run_expiry_checks()
+    assert {job.status for job in expired} == {"cancelled"}
+    sweep()
+    assert (keys(claim()), due_times()) == ("ababaaaa", before)
 
 
 @needs_row_locks

@@ -1,8 +1,8 @@
-"""Shares with real workers: while all threads are busy, after a kill, and with old releases."""
+"""Shares with real workers: busy, timed and killed ones, and those of old releases."""
 
 import pytest
 
-from django_leasequeue import db
+from django_leasequeue import Rate, db
 from django_leasequeue.models import Duty, Job
 from tests.crash.test_released import database, start, unpacked, wait_for_success  # noqa: F401
 from tests.support.helpers import eventually
@@ -15,9 +15,9 @@ SETTINGS = {"TASK_MODULES": ["tests.support.tasks.share_tasks"]}
 ONE_THREAD = ("--in-process", "--threads=1")
 
 
-def dispatch(path, shares):
+def dispatch(path, shares, **options):
     for share in shares:
-        record_run.using(share=share).dispatch(str(path), share)
+        record_run.using(share=share, **options).dispatch(str(path), share)
 
 
 def read_order(path):
@@ -36,6 +36,32 @@ def test_worker_sweeps_while_its_threads_are_busy(
     announcement.release()
     assert worker.wait() == 0
     assert read_order(tmp_path / "log") == "ababa"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rate", [None, Rate("api", 2, per=1)], ids=["plain", "rate"])
+@pytest.mark.parametrize("mode", ["--processes=1", "--in-process", "view"])
+def test_timed_worker_gives_turns(worker_process, tmp_path, mode, rate):
+    dispatch(tmp_path / "log", "aaabbc", rate=rate)
+    if mode == "view":
+        script = (
+            "from tests.support.timed_workers import call_view; call_view(threads=1)"
+        )
+        worker = worker_process("-c", script, command="shell", settings=SETTINGS)
+    else:
+        worker = worker_process("--for=5m", "--threads=1", mode, settings=SETTINGS)
+    assert worker.wait() == 0, worker.output
+    assert read_order(tmp_path / "log") == "abcaba"
+    assert Duty.objects.get(name="shares").holder == ""
+
+
+@pytest.mark.slow
+def test_next_timed_worker_continues_the_round(worker_process, tmp_path):
+    for shares in ("aaabbbccc", "", ""):
+        dispatch(tmp_path / "log", shares)
+        options = ("--for=5m", "--stop-after=2", *ONE_THREAD)
+        assert worker_process(*options, settings=SETTINGS).wait() == 0
+    assert read_order(tmp_path / "log") == "abcabc"
 
 
 def test_kill_during_a_sweep_changes_nothing(worker_process, announcement, tmp_path):

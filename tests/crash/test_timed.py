@@ -15,6 +15,17 @@ from tests.support.timed_workers import DURATIONS, call_view
 from tests.support.workers import expire_leases, status_counts
 
 CALL_VIEW = "from tests.support.timed_workers import call_view; print(call_view())"
+# Stops a process after it has created a schedule's jobs, but before it commits them.
+STOP_WHILE_FIRING = """
+from django_leasequeue.schedules import firing
+from tests.tasks import announce_then_wait
+
+def wait_then_advance(*args, wait=announce_then_wait, advance=firing._advance_schedule):
+    wait(%r)
+    advance(*args)
+
+firing._advance_schedule = wait_then_advance
+"""
 
 
 @pytest.fixture
@@ -49,14 +60,23 @@ def test_job_of_killed_call_is_run_by_a_later_call(start, announcement, mode):
 
 
 @pytest.mark.slow
-def test_overlapping_processes_run_each_tick_once(start):
+def test_overlapping_processes_run_each_tick_once(start, worker_process, announcement):
     rule = every(hours=1, missed="all", overlap="allow", args=["tick"])
     for name in "abcd":
         ago = 50 * INTERVAL + HALF_INTERVAL
         create_schedule(rule, name=name, task=tasks.record_effect.name, ago=ago)
     tasks.fail.using(max_attempts=1).dispatch()
     Job.objects.update(suspect=1, recoveries=1)
-    for process in [start(mode) for mode in ("--processes=2", "--in-process", "view")]:
+    script = STOP_WHILE_FIRING % announcement.path + CALL_VIEW
+    view = worker_process("-c", script, command="shell")
+    announcement.wait()
+    commands = [start(mode) for mode in ("--processes=2", "--in-process")]
+    # On SQLite, the commands have to wait for the view's write lock.
+    if connection.vendor != "sqlite":
+        for process in commands:
+            process.wait()
+    announcement.release(1000)
+    for process in [view, *commands]:
         assert process.wait() == 0, process.output
     assert status_counts() == {"succeeded": 200, "failed": 1}
     assert Effect.objects.count() == 200 and not Worker.objects.exists()
