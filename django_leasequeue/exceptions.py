@@ -261,7 +261,7 @@ class StepRefused(LeaseQueueError):
     `context.each()`, `context.sleep()` and `context.wait_for()` raise it too. This happens
     in any of these cases:
 
-    - The run has already used the step's name.
+    - The run has already used the step's name, or an earlier run used it for another kind.
     - The task is atomic, or a transaction is open.
     - The current process was forked from the worker.
     """

@@ -127,7 +127,8 @@ def _read_step(
 ) -> tuple[int | None, StepState]:
     """Return the step's primary key and state, or None and a blank state if it is new."""
     steps = filter_current_step(rows, job.id, job.round, kind, stored_name)
-    for pk, stored_kind, *columns in steps.values_list(
+    # An ordinary step of this round must be found before a signal from an earlier one.
+    for pk, stored_kind, *columns in steps.order_by("-round").values_list(
         "pk", "kind", *StepState._fields[1:]
     ):
         if stored_kind != kind:

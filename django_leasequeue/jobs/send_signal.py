@@ -1,7 +1,7 @@
 """Send a signal to a job, for `context.wait_for()` to receive.
 
 A signal is stored as a step of its job. It can't be lost, because three writers lock
-the job's row before they read that step, so each sees what the earlier ones did:
+the job's row before they read that step, so each sees the earlier writes:
 
 - The sender stores the signal, and makes the job due if the job is waiting for it.
 - The run receives a stored signal, or else records that it waits (open_steps.py).
@@ -46,12 +46,12 @@ def send_signal(
     rows: QuerySet[Job], lookup: dict[str, Any], name: str, value: Any
 ) -> bool:
     """Store a signal for the job that `lookup` identifies. See Job.signal()."""
-    get_stored_name(name, StepKind.SIGNAL)
+    stored_name = get_stored_name(name, StepKind.SIGNAL)
     text = serialization.dump(
         value, label="value", max_bytes=conf.max_result_bytes, typed=True, convert=True
     )
     is_stored = db.retry_transient(
-        rows.db, RETRY_SECONDS, _store_signal, rows, lookup, name, text
+        rows.db, RETRY_SECONDS, _store_signal, rows, lookup, name, stored_name, text
     )
     if is_stored:
         log_job_changes(rows.db, signalled=[lookup["pk"]])
@@ -59,9 +59,9 @@ def send_signal(
 
 
 def _store_signal(
-    rows: QuerySet[Job], lookup: dict[str, Any], name: str, text: str
+    rows: QuerySet[Job], lookup: dict[str, Any], name: str, stored_name: str, text: str
 ) -> bool:
-    pk, stored_name = lookup["pk"], get_stored_name(name, StepKind.SIGNAL)
+    pk = lookup["pk"]
     job_row = db.filter_by_ids(rows, [pk], **lookup)
     columns = job_row.annotate(has_expired=expired_job_condition()).values_list(
         "status", "round", "run_at", "has_expired", DATABASE_NOW

@@ -1,4 +1,4 @@
-"""Find the steps that stand for a job's loops, sleeps and signals. See the Step model."""
+"""Find the steps that store a job's loops, sleeps and signals. See the Step model."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def get_step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:
 def filter_current_step(
     rows: QuerySet[Job], job_id: int, round: int, kind: StepKind, stored_name: str
 ) -> QuerySet[Step]:
-    """Return a queryset of the job's step with this name that counts in this round, if any."""
+    """Return a queryset of the job's step with this name that is valid in this round."""
     is_current = Q(round=round)
     if kind is StepKind.SIGNAL:
         is_current |= UNRECEIVED_SIGNAL

@@ -25,7 +25,7 @@ from django.db.models import (
 
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
-from django_leasequeue.exceptions import JobRunAborted
+from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import (
     check_claim_token,
@@ -37,6 +37,7 @@ from django_leasequeue.jobs.lease_guard import (
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
 from django_leasequeue.jobs.step_lookups import UNRECEIVED_SIGNAL, get_step_queryset
 from django_leasequeue.private_api.querysets import raw_delete
+from django_leasequeue.states import StepKind
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -67,14 +68,15 @@ def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
 
 
 def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
-    """Return the names of the steps that the job has completed since it was last restarted.
+    """Return the names of the steps that runs have recorded since the job was last restarted.
 
     Raise JobRunAborted if the job no longer belongs to this run.
     """
+    is_from_run = Q(steps__kind=None) | Q(steps__attempt__gt=0)
     # The outer join returns one NULL for a job without steps. An empty result therefore
     # means that this run no longer holds the job.
     of_round = FilteredRelation(
-        "steps", condition=Q(steps__round=job.round, steps__kind=None)
+        "steps", condition=Q(steps__round=job.round) & is_from_run
     )
     job_row = row_with_claim_token(rows, job).annotate(step=of_round).order_by()
     names = set(job_row.values_list("step__name", flat=True))
@@ -86,12 +88,16 @@ def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
 def get_step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
     """Return the saved result of a step that the job has completed since it was last restarted.
 
-    Raise JobRunAborted if the job no longer belongs to this run.
+    Raise JobRunAborted if the job no longer belongs to this run, and StepRefused if the
+    name is that of a loop, sleep or signal.
     """
     recorded = row_with_claim_token(rows, job).filter(
         steps__round=job.round, steps__name=name
     )
-    for result in recorded.order_by().values_list("steps__result", flat=True):
+    for kind, result in recorded.order_by().values_list("steps__kind", "steps__result"):
+        if kind is not None:
+            reason = f"a {kind} is stored under the same name. Rename one of them"
+            raise StepRefused(job.id, name, reason)
         return result
     check_claim_token(rows, job)
     raise get_step_queryset(rows).model.DoesNotExist(
@@ -130,7 +136,11 @@ def record_step(
             error, get_step_queryset(rows).model, "job", "round", "name"
         ):
             raise
-        return True
+        if not name.startswith(f"{StepKind.SIGNAL}:"):
+            return True
+        write = partial(_insert_step_beside_signal, rows, job, name, result, seconds)
+        if db.retry_transient(rows.db, STEP_RETRY_SECONDS, write):
+            return True
     check_lease(rows, job)
     return False
 
@@ -157,14 +167,43 @@ def _write_step(
     if not first or job.claims == 1:
         return _insert_step(rows, job, name, result, seconds)
     with db.write_transaction(rows):
-        if not db.lock_available_rows(
-            row_with_valid_lease(rows, job).values_list("pk", flat=True)
-        ):
+        if not _lock_job(rows, job):
             return False
-        if job.recoveries:
-            row_with_valid_lease(rows, job).update(**RESET_CRASH_COUNTERS)
-        delete_outdated_steps(rows, job)
+        _clean_up_after_earlier_runs(rows, job)
         return _insert_step(rows, job, name, result, seconds)
+
+
+def _insert_step_beside_signal(
+    rows: QuerySet[Job], job: ClaimedJob, name: str, result: str, seconds: float
+) -> bool:
+    """Insert a step whose name is taken, if an early signal has taken it.
+
+    An unreceived signal is valid in every round, so moving it to round 0 loses nothing.
+    """
+    steps = get_step_queryset(rows)
+    signals = steps.filter(UNRECEIVED_SIGNAL, job_id=job.id, round=job.round, name=name)
+    with db.write_transaction(rows):
+        if not _lock_job(rows, job):
+            return False
+        if not (ids := list(signals.values_list("pk", flat=True))):
+            return True  # The step itself is already recorded.
+        is_leased = Exists(db.force_index(row_with_valid_lease(rows, job)))
+        db.filter_by_ids(steps.filter(is_leased), ids).update(round=0)
+        # The failed INSERT may have rolled back this cleanup.
+        _clean_up_after_earlier_runs(rows, job)
+        return _insert_step(rows, job, name, result, seconds)
+
+
+def _lock_job(rows: QuerySet[Job], job: ClaimedJob) -> bool:
+    """Lock the job's row. Return False if it is already locked or the lease is lost."""
+    leased = row_with_valid_lease(rows, job).values_list("pk", flat=True)
+    return bool(db.lock_available_rows(leased))
+
+
+def _clean_up_after_earlier_runs(rows: QuerySet[Job], job: ClaimedJob) -> None:
+    if job.recoveries:
+        row_with_valid_lease(rows, job).update(**RESET_CRASH_COUNTERS)
+    delete_outdated_steps(rows, job)
 
 
 def delete_outdated_steps(rows: QuerySet[Job], job: ClaimedJob) -> None:
