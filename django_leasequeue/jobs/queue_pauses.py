@@ -13,17 +13,16 @@ db/base.py has the same conditions in SQL, and the Queue model in Python.
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.conf import settings
 from django.db.models import Case, F, Q, QuerySet, When
-from django.utils import timezone
 
 from django_leasequeue import db
-from django_leasequeue.clock import Duration, delay_to_seconds, to_seconds
+from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.jobs.queues import truncate_for_column
+from django_leasequeue.tasks.time_arguments import clean_end_time
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Queue
@@ -70,10 +69,12 @@ def pause(
     }
     ends_sooner = _IS_TIMED
     if until is not None:
+        until = clean_end_time(until, label="until")
         now = db.database_now(rows.db)
-        end = _get_end(until, now)
+        end = until if isinstance(until, datetime) else now + until
         if end <= now:
             return False
+        to_seconds(end - now, label="The length of a pause")  # Checks the maximum.
         ends_sooner &= Q(paused_until__lt=end)
         since = Case(
             When(IS_PAUSED, then="paused_at"),
@@ -91,27 +92,6 @@ def pause(
     )
     db.retry_transient(rows.db, RETRY_SECONDS, create_row)
     return _update_queue_row(changeable, paused)
-
-
-def _get_end(until: object, now: datetime) -> datetime:
-    """Validate the `until` of pause() and return it as a time, `now` at the earliest."""
-    if isinstance(until, int | float | timedelta):
-        return now + timedelta(seconds=delay_to_seconds(until, label="until"))
-    if not isinstance(until, datetime):
-        raise TypeError(
-            "until must be a datetime, seconds (a number) or a timedelta, "
-            f"not {type(until).__name__}."
-        )
-    if timezone.is_naive(until):
-        if settings.USE_TZ:
-            raise ValueError(
-                f"until must be an aware datetime, and {until!r} is naive. "
-                "Use timezone.make_aware(), or pass a timedelta."
-            )
-        until = timezone.make_aware(until, timezone.get_default_timezone())
-    remaining = max(until - now, timedelta(0))
-    to_seconds(remaining, label="The length of a pause")
-    return now + remaining
 
 
 def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:

@@ -28,7 +28,6 @@ from django_leasequeue.concurrency import (
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, as_dedup
-from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.shares import ShareOption, as_share, share_to_column_values
 from django_leasequeue.tasks import registry, serialization
@@ -42,6 +41,7 @@ from django_leasequeue.tasks.options import (
     TaskOptions,
     check_priority,
 )
+from django_leasequeue.tasks.time_arguments import clean_datetime
 from django_leasequeue.validation import (
     check_integer,
     check_queue_name,
@@ -483,10 +483,7 @@ def clean_start_time(
     if run_at is not None:
         if not isinstance(run_at, datetime):
             raise TypeError(f"run_at must be a datetime, not {type(run_at).__name__}.")
-        try:
-            return NO_DELAY, UTCDateTimeField().to_python(run_at)
-        except OverflowError:
-            raise ValueError(f"run_at {run_at} does not exist in UTC.") from None
+        return NO_DELAY, clean_datetime(run_at, label="run_at")
     wait = 0 if delay is None else delay_to_seconds(delay, label="delay")
     return timedelta(seconds=wait), None
 
@@ -499,10 +496,7 @@ def clean_expires(
     `due` is the job's run_at or delay. The job must not expire before it is due.
     """
     if isinstance(expires, datetime):
-        try:
-            expires_at = UTCDateTimeField().to_python(expires)
-        except OverflowError:
-            raise ValueError(f"expires {expires} does not exist in UTC.") from None
+        expires_at = clean_datetime(expires, label="expires")
         if isinstance(due, datetime) and expires_at <= due:
             raise ValueError(
                 "expires must be after run_at, or the job could never start."

@@ -5,16 +5,16 @@ until then. The next run replays the task's steps, and gets past the call.
 """
 
 from datetime import datetime, timedelta
-from math import inf
 from typing import NamedTuple
 
 from django_leasequeue import clock
 from django_leasequeue.exceptions import SignalTimeout
-from django_leasequeue.fields import BrokenJSON, UTCDateTimeField
+from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.open_steps import StepState, advance_wait
 from django_leasequeue.jobs.step_lookups import get_stored_name
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
+from django_leasequeue.tasks.time_arguments import clean_end_time
 from django_leasequeue.worker.run.step_waits import WaitGenerator
 from django_leasequeue.worker.run.steps import StepRunner
 
@@ -49,12 +49,4 @@ def clean_end(wait: Wait) -> timedelta | datetime:
     """Validate the end of a wait, and return it as a timedelta or a datetime in UTC."""
     is_sleep = wait.kind is StepKind.SLEEP
     label = "The duration of sleep()" if is_sleep else "The timeout of wait_for()"
-    if not isinstance(wait.until, datetime):
-        # A duration such as `deadline - timezone.now()` is negative when the job wakes up.
-        if clock.to_seconds(wait.until, label=label, minimum=-inf) < 0:
-            return timedelta(0)
-        return timedelta(seconds=clock.delay_to_seconds(wait.until, label=label))
-    try:
-        return UTCDateTimeField().to_python(wait.until)
-    except OverflowError:
-        raise ValueError(f"{label}, {wait.until}, does not exist in UTC.") from None
+    return clean_end_time(wait.until, label=label)
