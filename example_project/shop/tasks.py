@@ -51,7 +51,8 @@ def fulfil_wholesale_order(context, order_id):
     except SignalTimeout:
         context.step("expire", order.expire)
         return
-    if not approved:
+    # The admin and the command line can send any value, such as "no".
+    if approved is not True:
         context.step("decline", order.decline)
         return
     context.step("ship", order.ship)

@@ -149,6 +149,11 @@ class WholesaleOrderTests(TestCase):
         run_jobs()
         self.assert_order("declined", stock=100)
 
+    def test_only_true_approves_an_order(self):
+        self.order.job.signal("approval", "no")
+        run_jobs()
+        self.assert_order("declined", stock=100)
+
     def test_order_expires_without_decision(self):
         run_jobs(through=timedelta(days=4))
         self.assertContains(self.run_action("approve"), "no longer awaits")

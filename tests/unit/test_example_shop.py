@@ -18,4 +18,4 @@ def test_example_project_tests_pass():
         text=True,
     )
     assert process.returncode == 0, process.stderr
-    assert "Ran 15 tests" in process.stderr
+    assert "Ran 16 tests" in process.stderr
