@@ -98,7 +98,7 @@ def test_claim_does_not_wait_for_the_locked_row_of_an_ended_pause():
 def test_idle_worker_wakes_when_the_pause_of_its_task_ends(worker_process, settings):
     settings.LEASEQUEUE = {"TASK_MODULES": [pausing.__name__]}
     job = pausing.throttled.dispatch(1).job
-    modules = [pausing.__name__, "tests.support.tasks.rare_dependency_scans"]
+    modules = [pausing.__name__, "tests.support.tasks.no_other_wakeups"]
     worker_process(
         "--in-process",
         settings={"TASK_MODULES": modules, "POLL_INTERVAL": 10 * DEADLINE},
