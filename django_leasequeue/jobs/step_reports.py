@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 MAX_OPEN_STEPS = 10
 # Maximum number of characters that are shown of a step's result.
 MAX_STEP_RESULT_CHARS = 1_000
-# Matches the start of a loop's result. The keys that follow may have been cut off.
-_LOOP_COUNTS_RE = re.compile(r'\{"done": ?(\d+), ?"total": ?(\d+)')
+# Matches a count in a loop's JSON, which may have been cut off and so can't be parsed.
+_LOOP_COUNT_RE = re.compile(r'"(done|total)": ?(\d+)')
 
 
 def _get_steps_of_outer_job() -> QuerySet[Step]:
@@ -114,13 +114,12 @@ def is_unreceived_signal(step: Step) -> bool:
 
 def get_loop_counts(step: StepWithResultPrefix) -> dict[str, int]:
     """Return a loop's `done` and `total`. Unlike its keys, they are never hidden."""
-    match = _LOOP_COUNTS_RE.match(step.result_prefix or "")
-    done, total = map(int, match.groups()) if match else (0, 0)
-    return {"done": done, "total": total}
+    counts = dict(_LOOP_COUNT_RE.findall(step.result_prefix or ""))
+    return {name: int(counts.get(name, 0)) for name in ("done", "total")}
 
 
 def describe_step_state(step: StepWithResultPrefix, job: Job, now: datetime) -> str:
-    """Return a short phrase for how far a loop, sleep or signal has got."""
+    """Return a short phrase for the state of a loop, sleep or signal."""
     at = step.ended_at or step.signalled_at or step.wake_at or step.recorded_at
     params: dict[str, object] = {"at": format_local_time(at)}
     is_sleep = step.kind == StepKind.SLEEP

@@ -21,7 +21,7 @@ from django_leasequeue.testing import (
 )
 from tests.models import Effect
 from tests.support.job_rows import claim, row
-from tests.support.long_work import job_of, outcomes
+from tests.support.long_work import job_of, outcomes, run_until_failure
 from tests.support.tasks import long_tasks as tasks
 from tests.support.tasks.long_tasks import DAY
 from tests.support.token_guard import require_lease_token
@@ -120,6 +120,66 @@ def test_bare_except_can_neither_skip_nor_fail_a_sleep(then, caplog):
     )
 
 
+def catch_the_wait_in_a_step(context):
+    def ask():
+        with contextlib.suppress(BaseException):
+            return context.wait_for("approval", DAY)
+
+    return context.step("ask", ask)
+
+
+async def gather_the_wait_in_a_step(context):
+    async def ask():
+        wait = context.await_for("approval", DAY)
+        [answer] = await asyncio.gather(wait, return_exceptions=True)
+        return str(answer)
+
+    return await context.astep("ask", ask)
+
+
+@pytest.mark.parametrize("task", [catch_the_wait_in_a_step, gather_the_wait_in_a_step])
+def test_step_that_catches_the_suspension_is_not_recorded(task):
+    with job_of(task) as job:
+        assert outcomes() == ["snoozed"]
+        job.signal("approval", "yes")
+        assert outcomes() == ["succeeded"] and job.wait() == "yes"
+
+
+def test_step_that_ends_beside_a_sleep_is_recorded():
+    async def both(context):
+        started, suspended = asyncio.Event(), asyncio.Event()
+
+        async def work():
+            started.set()
+            await suspended.wait()
+
+        step = asyncio.create_task(context.astep("work", work))
+        await started.wait()
+        try:
+            await context.asleep("trial", DAY)
+        finally:
+            suspended.set()
+            await step
+
+    with job_of(both):
+        assert outcomes() == ["snoozed"]
+    assert Step.objects.get(kind=None).name == "work"
+
+
+@pytest.mark.parametrize(
+    ("end", "zone", "outcome"),
+    [
+        (datetime.max.replace(tzinfo=UTC), "Asia/Tokyo", "snoozed"),
+        (datetime.min.replace(tzinfo=UTC), "America/Lima", "failed"),
+    ],
+)
+def test_timeout_at_the_limits_of_datetime(end, zone, outcome, settings):
+    settings.TIME_ZONE = zone
+    job = tasks.wait.dispatch(end).job
+    assert outcomes(raises=False) == [outcome]
+    assert job.why() and "wait_began" in [event.kind for event in job.timeline()]
+
+
 def test_waits_in_a_task_group():
     async def both(context):
         async with asyncio.TaskGroup() as group:
@@ -200,10 +260,10 @@ def test_replayed_sleep_does_not_reset_the_count_of_crashes():
     [
         (lambda c: c.sleep(60, "trial"), "name of a sleep must be a str"),
         (lambda c: c.sleep("x" * 201, 1), "1 to 200 characters"),
-        (lambda c: c.sleep("a", "1h"), "duration of sleep.. must be seconds"),
+        (lambda c: c.sleep("a", "1h"), "duration of sleep() must be a datetime"),
         (lambda c: c.sleep("a", time.time()), "Unix timestamp"),
         (lambda c: c.sleep("a", datetime.fromisoformat("2099-01-01")), "no time zone"),
-        (lambda c: c.wait_for("a", None), "timeout of wait_for.. must be seconds"),
+        (lambda c: c.wait_for("a", None), "timeout of wait_for() must be a datetime"),
         (lambda c: [c.sleep("a", 0) for _ in "ab"], "already used"),
         (transaction.atomic(lambda c: c.sleep("a", 1)), "a transaction is open"),
     ],
@@ -212,8 +272,8 @@ def test_misuse(misuse, message):
     def misusing(context):
         misuse(context)
 
-    with job_of(misusing), pytest.raises(JobFailed, match=message):
-        run_jobs()
+    with job_of(misusing):
+        assert message in run_until_failure()
 
 
 def test_atomic_task_cannot_sleep():

@@ -3,6 +3,7 @@
 import contextlib
 import weakref
 from math import inf
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
@@ -17,7 +18,13 @@ from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdow
 from django_leasequeue.worker.run import loops
 from tests.models import Effect
 from tests.support.job_rows import row
-from tests.support.long_work import copied_rows, create_rows, job_of, outcomes
+from tests.support.long_work import (
+    copied_rows,
+    create_rows,
+    job_of,
+    outcomes,
+    run_until_failure,
+)
 from tests.support.tasks import long_tasks as tasks
 from tests.support.token_guard import require_lease_token
 from tests.support.workers import expire_leases
@@ -109,17 +116,36 @@ def test_async_exception_repeats_only_its_item():
 
 
 def test_failure_to_store_the_last_position_keeps_the_error(monkeypatch, caplog):
-    def refuse(*args):
-        raise DatabaseError
-
     def body(context, item):
         if item == 1:
-            monkeypatch.setattr(loops, "advance_loop", refuse)
+            monkeypatch.setattr(loops, "advance_loop", Mock(side_effect=DatabaseError))
             raise KeyError
 
     with pytest.raises(JobFailed, match="KeyError"):
         visit(range(2), body)
     assert "position of its loop was not stored" in caplog.text
+
+
+def test_failure_to_store_the_position_does_not_skip_a_sleep(monkeypatch, caplog):
+    def body(context, item):
+        if item == 1:
+            monkeypatch.setattr(loops, "advance_loop", Mock(side_effect=DatabaseError))
+            with contextlib.suppress(Exception):
+                context.sleep("trial", tasks.DAY)
+            Effect.objects.create()
+
+    visit(range(2), body)
+    assert not Effect.objects.exists() and Job.objects.get().attempts == 0
+    assert "position of its loop was not stored" in caplog.text
+
+
+def test_counts_are_reported_whatever_the_order_of_the_stored_keys():
+    visit(range(3))
+    position = Step.objects.get().result | {"key": ',"done":9'}
+    # A YAML fixture sorts the keys.
+    Step.objects.update(result=dict(sorted(position.items())))
+    [event] = [e for e in Job.objects.get().timeline() if e.kind == "loop_ended"]
+    assert (event.data["done"], event.data["total"]) == (3, 3)
 
 
 @pytest.mark.parametrize("caught", [Exception, BaseException])
@@ -314,5 +340,5 @@ async def block_the_event_loop(context):
     ],
 )
 def test_misuse(function, message):
-    with job_of(function), pytest.raises(JobFailed, match=message):
-        run_jobs()
+    with job_of(function):
+        assert message in run_until_failure()

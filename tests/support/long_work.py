@@ -2,7 +2,11 @@
 
 from contextlib import contextmanager
 
+import pytest
+
 from django_leasequeue.backoff import Fixed
+from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.models import Effect
 from tests.support.job_rows import temporary_task
@@ -20,6 +24,16 @@ def job_of(function, **options):
 def outcomes(**options):
     """Run the due jobs, and return the outcome of each run."""
     return [run.word for run in run_jobs(**options)]
+
+
+def run_until_failure():
+    """Run the due jobs until one fails, and return the last line of its traceback.
+
+    The other lines quote the test's source, which may contain the expected message.
+    """
+    with pytest.raises(JobFailed):
+        run_jobs()
+    return Job.objects.get().errors[-1]["traceback"].splitlines()[-1]
 
 
 def create_rows(names):

@@ -17,7 +17,7 @@ from django_leasequeue.private_api.querysets import (
 
 
 class Position(NamedTuple):
-    """How far a loop has got. It is stored as a dictionary in the loop's Step.
+    """The progress of a loop, stored as a dictionary in the loop's Step.
 
     `source` describes the items, so that a run with other items doesn't use the position.
     For a queryset, `key` is the primary key of the last finished row, and `last_key` was

@@ -12,13 +12,14 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import connections
+from django.db import Error, connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
@@ -67,6 +68,10 @@ _LAST_POSITIONS_SECONDS = 2.0
 
 # A function of jobs/open_steps.py, which takes the job table and the job.
 OpenStepQuery = Callable[[Any, ClaimedJob], Any]
+# The names of the steps whose functions have called the current code.
+_enclosing_step_names: ContextVar[tuple[str, ...]] = ContextVar(
+    "leasequeue_enclosing_step_names", default=()
+)
 
 
 class StepStoreUnavailable(Exception):
@@ -145,6 +150,8 @@ class StepRunner:
         # The names of the steps that earlier runs recorded, or None until they are loaded.
         self._recorded_step_names: set[str] | None = None
         self._has_recorded_step = False
+        # The names of the steps inside which JobSuspended was raised.
+        self._suspended_step_names: set[str] = set()
         #: For each unfinished loop, the function that stores its position.
         self.loop_savers: list[Callable[[], WaitGenerator]] = []
 
@@ -167,7 +174,8 @@ class StepRunner:
             if recorded is not None:
                 return recorded.result
             started_at = clock.now()
-            value = self._call_sync_step(name, func, args, kwargs)
+            with self._propagate_suspension(name):
+                value = self._call_sync_step(name, func, args, kwargs)
             seconds = clock.now() - started_at
             value, text = _serialize_result(name, value)
             run_generator_blocking(self._record_result(name, text, seconds))
@@ -191,14 +199,15 @@ class StepRunner:
             if recorded is not None:
                 return recorded.result
             started_at, cancel = clock.now(), None
-            if iscoroutinefunction(func):
-                value = await func(*args, **kwargs)
-            else:
-                value, cancel = await call_in_thread(
-                    self._call_sync_step, name, func, args, kwargs
-                )
-                if inspect.isawaitable(value):
-                    value = await value
+            with self._propagate_suspension(name):
+                if iscoroutinefunction(func):
+                    value = await func(*args, **kwargs)
+                else:
+                    value, cancel = await call_in_thread(
+                        self._call_sync_step, name, func, args, kwargs
+                    )
+                    if inspect.isawaitable(value):
+                        value = await value
             seconds = clock.now() - started_at
             value, text = _serialize_result(name, value)
             await run_generator_async(
@@ -209,7 +218,7 @@ class StepRunner:
             return value
 
     def track_asyncio_task(self) -> None:
-        """Have the current asyncio task cancelled if the run ends without success."""
+        """Register the current asyncio task for cancellation if the run ends without success."""
         caller = asyncio.current_task()
         if caller is not None and caller not in self._asyncio_tasks_with_steps:
             self._asyncio_tasks_with_steps.add(caller)
@@ -226,7 +235,10 @@ class StepRunner:
 
         The context keeps the outcome, so it applies even if the task catches the exception.
         """
-        yield from self._save_loops()
+        # A task that caught this error would skip its sleep. The end of the run tries
+        # again, and logs a failure.
+        with contextlib.suppress(Error):
+            yield from self._save_loops()
         with self._lock:
             self.context.suspension = self.context.suspension or outcome
         self.check_not_suspended()
@@ -234,6 +246,7 @@ class StepRunner:
     def check_not_suspended(self) -> None:
         """Raise JobSuspended if a sleep, wait or loop has already suspended the job."""
         if self.context.suspension is not None:
+            self._suspended_step_names.update(_enclosing_step_names.get())
             raise JobSuspended(f"Job {self.job.id} continues in a later run.")
 
     def check_not_timed_out(self) -> None:
@@ -315,6 +328,23 @@ class StepRunner:
                         "threads."
                     )
                     log_job_message(logger.info, self.job, text)
+
+    @contextlib.contextmanager
+    def _propagate_suspension(self, name: str) -> Iterator[None]:
+        """Raise JobSuspended after the block if the step's function has caught it.
+
+        Recording that step would make later runs skip its sleep, wait or loop. Steps that
+        only run in parallel with the suspension are still recorded.
+        """
+        token = _enclosing_step_names.set((*_enclosing_step_names.get(), name))
+        try:
+            yield
+        finally:
+            # The garbage collector closes an abandoned coroutine in another context.
+            with contextlib.suppress(ValueError):
+                _enclosing_step_names.reset(token)
+        if name in self._suspended_step_names:
+            self.check_not_suspended()
 
     def _call_sync_step(
         self,
