@@ -1,10 +1,12 @@
 """Races between the sender of a signal and the run that waits for it."""
 
+from contextlib import closing, suppress
 from datetime import timedelta
 
 import pytest
 from django.db import OperationalError, connection
 
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.open_steps import advance_wait
 from django_leasequeue.jobs.settle import SettleStatus
@@ -12,7 +14,8 @@ from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
 from tests.support.callers import caller
-from tests.support.helpers import eventually, run_together
+from tests.support.helpers import run_together
+from tests.support.interleavings import Actor, run_in_turns
 from tests.support.job_rows import claim, settle_with_retry
 from tests.support.long_work import outcomes
 from tests.support.tasks import long_tasks as tasks
@@ -120,11 +123,24 @@ def test_one_of_several_senders_wins(job):
 
 def test_signal_at_the_timeout_is_either_received_or_refused(job):
     [claimed] = claim()
-    sent, step = run_together(
-        [
-            lambda: job.signal("approval"),
-            lambda: eventually(lambda: wait(claimed, timedelta(0))),
-        ],
-        return_exceptions=True,
-    )
-    assert sent is True if step.signalled_at else isinstance(sent, SignalRefused)
+
+    def send():
+        with suppress(SignalRefused):
+            return job.signal("approval")
+        return False
+
+    def prepare():
+        Step.objects.all().delete()
+        wait(claimed)
+        Step.objects.update(wake_at=DatabaseNow(-1))
+        return send, lambda: wait(claimed)
+
+    seen = set()
+    with closing(Actor("sender")) as sender, closing(Actor("run")) as run:
+        # The run times out after each number of the sender's statements.
+        for count in range(10):
+            (was_sent, step), schedule = run_in_turns([sender, run], prepare(), [count])
+            step = step or wait(claimed)  # A run tries again if the row was locked.
+            assert was_sent is (step.signalled_at is not None), schedule
+            seen.add(was_sent)
+    assert seen == {True, False}
