@@ -340,17 +340,20 @@ def test_each_migration_preserves_rows():
         create_jobs_in_all_states(using, first)
         before = read_job_rows(using)
         assert len(before) >= ROWS
-        last = first
+        # Carry the state along, since the command would rebuild it for each of these steps.
+        executor = MigrationExecutor(connections[using])
+        state = executor.loader.project_state((APP, first))
+        forwards, backwards = executor.apply_migration, executor.unapply_migration
         for name in others:
-            for target in (name, last, name):
-                migrate(using, target)
+            migration, previous_state = executor.loader.get_migration(APP, name), state
+            for run in (forwards, backwards, forwards):
+                state = run(previous_state.clone(), migration)
                 assert read_job_rows(using) == before
-            last = name
         # All migrations can be reversed while rows exist, and the recreated tables work.
         migrate(using, "zero")
         remaining_tables = connections[using].introspection.table_names()
         assert not [table for table in remaining_tables if table.startswith(APP)]
-        migrate(using, last)
+        migrate(using, others[-1])
         rows = Job.objects.using(using)
         job, _ = rows.dispatch(add, (1, 2), dedup="a")
         assert [
