@@ -374,6 +374,8 @@ class Session:
         }
         if self.options.matrix:
             variables |= matrix.FULL_MATRIX_ENV
+        elif self.interpreters[series].has_mimalloc:
+            variables |= matrix.HUGE_PAGES_ENV
         command = [self.venv_pythons[series], "-X", "dev", "-m"]
         if self.options.coverage:
             command += ["coverage", "run", "-m"]

@@ -12,7 +12,7 @@ from django.conf import settings
 
 from django_leasequeue import db
 from django_leasequeue.worker import statement_timeout
-from tests.support import token_guard
+from tests.support import field_counters, token_guard
 from tests.support.helpers import announcement as open_announcement
 from tests.support.helpers import new_connection
 from tests.support.processes import WorkerProcess
@@ -62,6 +62,7 @@ def pytest_report_header():
 
 
 def pytest_configure():
+    field_counters.install()
     # A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. Restore the
     # default handlers so that the processes started by the tests don't inherit that.
     default_handlers = {

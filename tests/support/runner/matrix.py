@@ -353,12 +353,12 @@ PARTS = [
     "others",
     "statements",
     "races",
-    "commands",
-    "celery",
     "admin",
-    "browser",
+    "commands",
     "projects",
     "units",
+    "browser",
+    "celery",
     "model",
     OLDER_CELERY_PART,
     "chosen",
@@ -372,6 +372,9 @@ SPEEDUP_ENV = {
     "PYTHONPYCACHEPREFIX": str(bootstrap.VENV_DIR / "bytecode"),
     "PYTHONMALLOC": "pymalloc",
 }
+# An allocator with huge pages saves another 7% on virtual machines. Python has it since
+# 3.13. The full matrix keeps the default allocator, which projects use.
+HUGE_PAGES_ENV = {"PYTHONMALLOC": "mimalloc", "MIMALLOC_ALLOW_LARGE_OS_PAGES": "1"}
 # Environment variables for the full matrix: more jobs, more stress test rounds and more seeds.
 FULL_MATRIX_ENV = {
     "LEASEQUEUE_TEST_JOBS": "10000",

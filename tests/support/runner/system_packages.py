@@ -45,6 +45,7 @@ class Interpreter:
     version: tuple[int, ...]
     # Whether it was built without profile-guided optimization, which is pyenv's default.
     is_slow: bool = False
+    has_mimalloc: bool = False
 
     @property
     def series(self):
@@ -233,19 +234,20 @@ def _inspect_interpreter(path):
     script = (
         "import sys, sysconfig; print(*sys.version_info[:3], "
         "'--enable-optimizations' in str(sysconfig.get_config_var('CONFIG_ARGS')), "
-        "sys.executable)"
+        "sysconfig.get_config_var('WITH_MIMALLOC'), sys.executable)"
     )
     try:
         process = subprocess.run([path, "-c", script], capture_output=True, text=True)
     except OSError:
         return None
-    fields = process.stdout.split(maxsplit=4)
-    if process.returncode != 0 or len(fields) != 5:
+    fields = process.stdout.split(maxsplit=5)
+    if process.returncode != 0 or len(fields) != 6:
         return None
-    path = fields[4].strip()
+    path = fields[5].strip()
     # Only pyenv builds count as slow, because distributions optimize Python with other flags.
     is_slow = fields[3] == "False" and "pyenv" in path
-    return Interpreter(path, tuple(map(int, fields[:3])), is_slow)
+    version = tuple(map(int, fields[:3]))
+    return Interpreter(path, version, is_slow, has_mimalloc=fields[4] == "1")
 
 
 def _pyenv_interpreters(series):
