@@ -7,6 +7,7 @@ import pytest
 from tests.__main__ import DATABASES, Session, parse
 from tests.support.processes import ROOT
 from tests.support.runner import matrix
+from tests.support.runner.system_packages import Interpreter
 
 
 def test_unknown_database_error_lists_the_valid_ones(capsys):
@@ -94,10 +95,32 @@ def test_parts_are_known_and_list_existing_paths_once(database, place):
             assert (ROOT / word.removeprefix("--ignore=")).exists()
 
 
+def create_session(arguments, *minor_versions):
+    """Return a Session that has found and set up these versions of Python 3."""
+    session = Session(parse(list(arguments)))
+    for minor in minor_versions:
+        python = Interpreter("python", (3, minor, 0), has_mimalloc=minor >= 13)
+        session.interpreters[python.series] = python
+        session.venv_pythons[python.series] = python.path
+    return session
+
+
+@pytest.mark.parametrize(
+    ("flag", "minor", "allocator"),
+    [
+        ("--checks", 13, "mimalloc"),
+        ("--checks", 11, "pymalloc"),
+        ("--matrix", 13, "pymalloc"),
+    ],
+)
+def test_only_the_default_run_uses_mimalloc_if_available(flag, minor, allocator):
+    run = create_session([flag], minor).build_run(f"3.{minor}", "sqlite", "units", [])
+    assert run.environment["PYTHONMALLOC"] == allocator
+
+
 def planned_run_names(*arguments):
     """Return the names of the runs planned for these arguments, given two Python versions."""
-    session = Session(parse(list(arguments)))
-    session.venv_pythons = {"3.11": "old", "3.13": "new"}
+    session = create_session(arguments, 11, 13)
     session.plan_checks()
     session.plan({})
     return [run.name for run in [*session.preliminary_runs, *session.runs]]
@@ -122,8 +145,7 @@ def test_browser_and_project_tests_run_with_the_checks(flag):
     [(["--checks"], True), (["--matrix"], False), (["--", "tests/unit"], False)],
 )
 def test_slow_tests_run_in_the_matrix_and_when_chosen(arguments, skips_slow):
-    session = Session(parse(arguments))
-    session.venv_pythons = {"3.13": "new"}
+    session = create_session(arguments, 13)
     session.plan({})
     runs = [run for run in session.runs if run.is_pytest]
     assert {"not slow" in run.command for run in runs} == {skips_slow}
@@ -138,8 +160,7 @@ def test_only_the_chosen_tests_run():
 
 def planned_runs(*arguments):
     """Return the runs planned for these arguments, by database and part."""
-    session = Session(parse(list(arguments)))
-    session.venv_pythons = {"3.13": "new"}
+    session = create_session(arguments, 13)
     session.plan({})
     return {tuple(run.name.split()[2:]): run for run in session.runs if run.is_pytest}
 
