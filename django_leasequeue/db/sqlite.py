@@ -35,6 +35,11 @@ _SECONDS_UNTIL_EXPIRY_SQL = (
     f"CASE WHEN {IS_FIRST_START_SQL} "
     f"THEN {_seconds_until_sql('JULIANDAY(expires_at)')} END"
 )
+# JULIANDAY() rounds to milliseconds, but the turns of two lanes may be a microsecond apart.
+# This is NULL for a time without microseconds.
+_EXACT_SECONDS_UNTIL_DUE_SQL = f"""CASE WHEN LENGTH(run_at) = 26 THEN
+    ROUND({_seconds_until_sql("JULIANDAY(SUBSTR(run_at, 1, 23))")}, 3)
+    + SUBSTR(run_at, 24) / 1e6 END"""
 _CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(_SECONDS_UNTIL_EXPIRY_SQL)
 
 
@@ -83,7 +88,8 @@ class SQLiteStatements(BaseJobStatements):
         # Treat a `run_at` that JULIANDAY() can't convert as the far future. It returns
         # NULL for an invalid time, and for the last half millisecond of the year 9999.
         # One such NULL would prevent all other jobs from being claimed.
-        due_in = _seconds_until_sql(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
+        rounded = _seconds_until_sql(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
+        due_in = f"COALESCE({_EXACT_SECONDS_UNTIL_DUE_SQL}, {rounded})"
         may_have_keys = self._may_have_keyed_jobs_condition(
             f"{self.table} INDEXED BY leasequeue_keyed",
             self._table_with_index_hint(limited=False),

@@ -18,6 +18,9 @@ from django_leasequeue.shares.turns import (
 )
 from django_leasequeue.states import NOT_BLOCKED_STATES
 
+# A limit is no longer slow once its jobs are more than this many rounds ahead.
+_MAX_LEAD = 1.0
+
 
 class SlowLimits:
     """Finds the slow limits of one lane, by comparing its jobs from one sweep to the next."""
@@ -25,8 +28,12 @@ class SlowLimits:
     def __init__(self) -> None:
         self._limit_ids: set[int] = set()
         # The number of rounds by which the slow jobs have got ahead of the others.
-        self._lead = 0.0
+        # They may have used up their allowance under the previous sweeper.
+        self._lead = _MAX_LEAD
         self._previous_jobs: list[SharedJobRow] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._limit_ids)
 
     def split(
         self, jobs: list[SharedJobRow]
@@ -41,7 +48,7 @@ class SlowLimits:
             self._lead = max(
                 self._lead + _count_rounds(slow) - _count_rounds(ordinary), 0
             )
-        if previous and self._lead <= 1:
+        if self._lead <= _MAX_LEAD:
             self._limit_ids |= _find_limits_that_lag(self._partition(jobs)[0])
             ordinary, slow = self._partition(jobs)
             if ordinary and slow:

@@ -46,6 +46,11 @@ class Sweeper:
         """Whether the turns of some lane will probably be used up very soon."""
         return any(lane.is_short_of_turns for lane in self._lanes.values())
 
+    @property
+    def has_slow_limits(self) -> bool:
+        """Whether some jobs are ahead of the other turns because their limit is slow."""
+        return any(lane.slow_limits for lane in self._lanes.values())
+
     def sweep(self) -> None:
         """Run a whole sweep."""
         for _ in self.sweep_in_steps():
@@ -81,7 +86,7 @@ class _LaneSweeper:
     def __init__(self, rows: QuerySet[Job], queue: str, priority: int) -> None:
         self._rows = rows
         self._writer = MoveWriter(rows, queue, priority)
-        self._slow_limits = SlowLimits()
+        self.slow_limits = SlowLimits()
         self._alternation = Alternation(rows, queue, priority)
         self._window = FIRST_WINDOW
         # How many jobs had a turn after the last sweep, and the latest of these turns.
@@ -96,7 +101,7 @@ class _LaneSweeper:
         turn_count = sum(job.has_turn for job in backlog.jobs)
         self._resize_window(backlog.jobs, turn_count)
         yield from backlog.read(self._window if needs_window else 0)
-        jobs, slow_jobs = self._slow_limits.split(backlog.jobs)
+        jobs, slow_jobs = self.slow_limits.split(backlog.jobs)
         moves = self._plan(jobs, backlog.rounds, is_contended)
         turns = _get_turns_after(moves, jobs)
         self._last_turn = max(turns, default=self._last_turn)

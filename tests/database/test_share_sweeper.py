@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_leasequeue import db
+from django_leasequeue import Rate, db
 from django_leasequeue.jobs.claim import ClaimResult
-from django_leasequeue.models import Duty
+from django_leasequeue.models import Duty, Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.child import share_sweeper
 from tests.support.helpers import failing_statements
@@ -15,9 +15,10 @@ from tests.support.job_rows import (
     capture_statements,
     claim,
     deadlock_error,
+    settle_with_retry,
     temporary_task,
 )
-from tests.support.shares import count_turns, flood
+from tests.support.shares import count_turns, flood, keys
 from tests.support.workers import options
 from tests.tasks import add
 
@@ -89,3 +90,39 @@ def test_failed_sweep_is_repeated(clock):
     clock.time += 1
     sweeper.sweep_if_due(is_busy=False)
     assert count_turns() == 2
+
+
+def run_short_lived_worker(threads):
+    """Claim once, like a timed worker whose first jobs take all its time; return their keys."""
+    sweeper = create_sweeper()
+    sweeper.sweep_if_due(is_busy=False)
+    jobs = claim(threads)
+    sweeper.close()
+    for job in jobs:
+        settle_with_retry(job)
+    return keys(jobs)
+
+
+@pytest.mark.parametrize(
+    "limit", [{"concurrency": "h"}, {"rate": Rate("h", 1, per=86400)}]
+)
+def test_slow_limit_doesnt_make_short_lived_workers_starve_an_older_job(limit):
+    flood("h", 10, **limit)
+    Job.objects.update(run_at=db.DatabaseNow(-7200))
+    flood("-")
+    Job.objects.filter(share=None).update(run_at=db.DatabaseNow(-3600))
+    flood("a", 30)
+    assert any("-" in run_short_lived_worker(threads=4) for _ in range(5))
+
+
+def test_slow_limit_loses_its_precedence_under_short_lived_workers():
+    flood("h", 10, concurrency="h"), flood("a", 30)
+    assert run_short_lived_worker(threads=8).count("h") == 1
+    assert any(run_short_lived_worker(threads=1) == "a" for _ in range(4))
+
+
+def test_jobs_with_and_without_a_rate_alternate_under_short_lived_workers():
+    """A claim takes jobs of only one of the two kinds, whose turns may be a microsecond apart."""
+    flood("a", 16), flood("b", 16, rate=Rate("b", 100, per=1))
+    started = "".join(run_short_lived_worker(threads=4) for _ in range(4))
+    assert started.count("a") == started.count("b")

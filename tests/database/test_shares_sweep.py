@@ -226,7 +226,7 @@ def test_new_sweeper_closes_the_gap_to_a_share_that_was_held_back():
     sweeper.sweep()
     assert keys(claim(5)) == "bbbbb"
     settle_with_retry(running)
-    assert keys(run_one_by_one(4, new_sweeper())) == "abab"
+    assert keys(run_one_by_one(5, new_sweeper())) == "aabab"
 
 
 def test_rounds_alternate_with_older_jobs_without_a_share():

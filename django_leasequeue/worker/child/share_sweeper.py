@@ -22,7 +22,7 @@ _PAUSE_SECONDS, _SHORT_PAUSE_SECONDS = 0.5, 0.1
 # are many, to read their jobs.
 _READ_DURATION_FACTOR, _MANY_SHARES = 5, 500
 # Seconds for which a sweep may keep the loop from claiming, apart from its last step. It may
-# take longer if turns are about to run out, and before the process's first claim.
+# take longer if turns are about to run out, before the process's first claim, and at its exit.
 _SLICE_SECONDS, _URGENT_SLICE_SECONDS, _FIRST_SLICE_SECONDS = 0.05, 0.25, 1.0
 # While workers start all jobs within this many seconds, no turns are given.
 _MIN_WAIT_SECONDS = 0.2
@@ -89,7 +89,7 @@ class ShareSweeper:
             if self._steps is None and not self._may_have_due_jobs:
                 self._release_lease()
             elif self._hold_lease():
-                self._run_steps()
+                self._run_steps(self._get_slice_seconds())
             else:
                 self._steps, self._may_have_due_jobs = None, False
                 self._next_sweep_at = clock.now() + _LEASE_CHECK_SECONDS
@@ -101,18 +101,23 @@ class ShareSweeper:
         """Let another process take over at once."""
         if self._leased_at is not None:
             with self._database_retry, self._statement_timeout:
+                if self._sweeper.has_slow_limits:
+                    # The next process can't tell whether these limits have sped up.
+                    self._run_steps(_FIRST_SLICE_SECONDS)
                 self._release_lease()
 
-    def _run_steps(self) -> None:
+    def _get_slice_seconds(self) -> float:
+        if not self._has_claimed:
+            return _FIRST_SLICE_SECONDS
+        is_urgent = self._sweeper.is_short_of_turns
+        return _URGENT_SLICE_SECONDS if is_urgent else _SLICE_SECONDS
+
+    def _run_steps(self, seconds: float) -> None:
         if self._steps is None:
             min_wait = _MIN_WAIT_SECONDS if self._has_claimed else 0
             self._steps = self._sweeper.sweep_in_steps(min_wait)
             self._read_seconds, self._may_have_due_jobs = 0.0, False
-        is_urgent = self._sweeper.is_short_of_turns
-        seconds = _URGENT_SLICE_SECONDS if is_urgent else _SLICE_SECONDS
-        deadline = clock.now() + (
-            seconds if self._has_claimed else _FIRST_SLICE_SECONDS
-        )
+        deadline = clock.now() + seconds
         while (began := clock.now()) < deadline:
             has_written = next(self._steps, None)
             is_first_step = not self._read_seconds
