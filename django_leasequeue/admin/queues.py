@@ -93,7 +93,7 @@ class PauseDetailsForm(forms.ModelForm):  # type: ignore[type-arg]
 
     class Meta:
         model = Queue
-        fields = ("reason",)
+        fields: tuple[str, ...] = ("reason",)
 
 
 def get_posted_duration(request: HttpRequest) -> int | None:
@@ -118,8 +118,7 @@ class PauseQueueForm(PauseDetailsForm):
         widget=forms.TextInput({"list": "leasequeue-queues"}),
     )
 
-    class Meta:
-        model = Queue
+    class Meta(PauseDetailsForm.Meta):
         fields = ("name", "reason")
 
     def clean_name(self) -> str:

@@ -87,18 +87,20 @@ def get_timed_workers(using: str) -> list[TimedWorkerStatus]:
     """Return the recently started timed workers, latest first, but overdue ones last."""
     rows = (
         filter_recent_timed_workers(using)
-        .annotate(now=DATABASE_NOW)
         .order_by("-last_started_at")
+        .values_list(
+            "queues", "exclude", "last_started_at", "recent_starts", DATABASE_NOW
+        )
     )
     workers = [
         TimedWorkerStatus(
-            row.queues,
-            row.exclude,
-            row.last_started_at,
-            max((row.now - row.last_started_at).total_seconds(), 0),
-            _estimate_interval(row.recent_starts),
+            queues,
+            exclude,
+            started_at,
+            max((now - started_at).total_seconds(), 0),
+            _estimate_interval(starts),
         )
-        for row in rows[:_MAX_WORKERS_TO_READ]
+        for queues, exclude, started_at, starts, now in rows[:_MAX_WORKERS_TO_READ]
     ]
     return sorted(workers, key=lambda worker: worker.is_overdue)
 
