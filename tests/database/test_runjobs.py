@@ -1,6 +1,5 @@
 """Tests for the runjobs command: options, draining and misbehaving jobs."""
 
-import gc
 import itertools
 import os
 import pty
@@ -805,4 +804,6 @@ def test_task_can_use_multiprocessing(worker_process, method):
     assert worker_process("--drain", settings=SETTINGS).wait() == 0
     assert (row(job)["status"], row(job)["result"]) == (Status.SUCCEEDED, 42)
     # Garbage collection is only deferred while the child imports its code.
-    assert row(other)["result"] == [*gc.get_threshold()]
+    script = "import gc; print(*gc.get_threshold())"
+    defaults = subprocess.check_output([sys.executable, "-c", script]).split()
+    assert row(other)["result"] == [*map(int, defaults)]
