@@ -1,9 +1,8 @@
 """Validate the arguments that specify a point in time."""
 
 from datetime import datetime, timedelta
-from math import inf
 
-from django_leasequeue.clock import delay_to_seconds, to_seconds
+from django_leasequeue.clock import delay_to_seconds
 from django_leasequeue.fields import UTCDateTimeField
 
 
@@ -24,7 +23,4 @@ def clean_end_time(value: object, *, label: str) -> datetime | timedelta:
             f"{label} must be a datetime, seconds (a number) or a timedelta, "
             f"not {type(value).__name__}."
         )
-    # A duration such as `deadline - timezone.now()` is negative once the deadline has passed.
-    if to_seconds(value, label=label, minimum=-inf) < 0:
-        return timedelta(0)
     return timedelta(seconds=delay_to_seconds(value, label=label))

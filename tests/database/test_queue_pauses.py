@@ -68,7 +68,7 @@ def test_until_a_datetime():
     assert not Queue.objects.pause("mail", until=END)
 
 
-@pytest.mark.parametrize("until", [0, -0.5, END.replace(year=1)])
+@pytest.mark.parametrize("until", [0, END.replace(year=1)])
 def test_end_in_the_past_changes_nothing(until):
     assert not Queue.objects.pause("mail", until=until)
     assert not Queue.objects.exists()
@@ -80,6 +80,7 @@ def test_end_in_the_past_changes_nothing(until):
         ("30", TypeError, "until must be a datetime, seconds"),
         (date(2049, 1, 1), TypeError, "not date"),
         (True, TypeError, "not bool"),
+        (-1, ValueError, "at least 0"),
         (float("inf"), ValueError, "finite"),
         pytest.param(datetime.now(UTC).timestamp(), ValueError, "Unix", id="timestamp"),
         (END.replace(tzinfo=None), ValueError, "aware"),
