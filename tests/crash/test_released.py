@@ -118,6 +118,16 @@ def wait_for_success(process):
     return output
 
 
+def wait_for_overlapping_workers(workers, announcement):
+    """Block all jobs until each worker is running one, then wait for the workers to succeed."""
+    processes = set()
+    while len(processes) < len(workers):
+        processes.add(announcement.wait())
+    announcement.release(1000)
+    for worker in workers:
+        wait_for_success(worker)
+
+
 @pytest.fixture
 def run(start):
     """Return a function that runs lines of Python in one version, and waits for their success."""
@@ -193,13 +203,7 @@ def test_workflows_limits_and_schedules_work_in_both_versions(
     workers = [
         start(version, script=WORKER_SCRIPT % version) for version in ("old", "new")
     ]
-    # Block all jobs until each worker is running one.
-    processes = set()
-    while len(processes) < len(workers):
-        processes.add(announcement.wait())
-    announcement.release(1000)
-    for worker in workers:
-        wait_for_success(worker)
+    wait_for_overlapping_workers(workers, announcement)
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     assert {version for _, version in runs} == {"old", "new"}
     # Each job ran exactly once. Jobs that are expired, cancelled, paused or over their
@@ -482,13 +486,7 @@ def test_old_worker_beside_a_timed_worker(
         start(version, "runjobs", option, "--threads=2", "--verbosity=0")
         for version, option in [("old", "--drain"), ("new", "--for=5m")]
     ]
-    # Block all jobs until each worker is running one.
-    processes = set()
-    while len(processes) < len(workers):
-        processes.add(announcement.wait())
-    announcement.release(1000)
-    for worker in workers:
-        wait_for_success(worker)
+    wait_for_overlapping_workers(workers, announcement)
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     assert len(runs) == len({word for word, _ in runs}) == 200
     assert {version for _, version in runs} == {"old", "new"}
