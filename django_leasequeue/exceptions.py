@@ -261,7 +261,8 @@ class StepRefused(LeaseQueueError):
     `context.each()`, `context.sleep()` and `context.wait_for()` raise it too. This happens
     in any of these cases:
 
-    - The run has already used the step's name, or an earlier run used it for another kind.
+    - The run has already used the step's name, or an earlier run used that name for
+      another kind of step.
     - The task is atomic, or a transaction is open.
     - The current process was forked from the worker.
     """

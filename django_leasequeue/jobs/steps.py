@@ -176,7 +176,7 @@ def _write_step(
 def _insert_step_beside_signal(
     rows: QuerySet[Job], job: ClaimedJob, name: str, result: str, seconds: float
 ) -> bool:
-    """Insert a step whose name is taken, if an early signal has taken it.
+    """Insert a step whose name conflicts with an unreceived signal.
 
     An unreceived signal is valid in every round, so moving it to round 0 loses nothing.
     """

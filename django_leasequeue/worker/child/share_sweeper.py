@@ -23,7 +23,7 @@ _PAUSE_SECONDS, _SHORT_PAUSE_SECONDS = 0.5, 0.1
 _READ_DURATION_FACTOR, _MANY_SHARES = 5, 500
 # Seconds for which a sweep may keep the loop from claiming, apart from its last step. It may
 # take longer if turns are about to run out, before the process's first claim, and at its exit.
-_SLICE_SECONDS, _URGENT_SLICE_SECONDS, _FIRST_SLICE_SECONDS = 0.05, 0.25, 1.0
+_SLICE_SECONDS, _URGENT_SLICE_SECONDS, _MAX_SLICE_SECONDS = 0.05, 0.25, 1.0
 # While workers start all jobs within this many seconds, no turns are given.
 _MIN_WAIT_SECONDS = 0.2
 # Another process takes over this many seconds after the sweeping one has died.
@@ -103,12 +103,12 @@ class ShareSweeper:
             with self._database_retry, self._statement_timeout:
                 if self._sweeper.has_slow_limits:
                     # The next process can't tell whether these limits have sped up.
-                    self._run_steps(_FIRST_SLICE_SECONDS)
+                    self._run_steps(_MAX_SLICE_SECONDS)
                 self._release_lease()
 
     def _get_slice_seconds(self) -> float:
         if not self._has_claimed:
-            return _FIRST_SLICE_SECONDS
+            return _MAX_SLICE_SECONDS
         is_urgent = self._sweeper.is_short_of_turns
         return _URGENT_SLICE_SECONDS if is_urgent else _SLICE_SECONDS
 
