@@ -23,6 +23,12 @@ def noop(number: int) -> None:
     record_start(number)
 
 
+@task(name="shop.tasks.send_receipt")
+def send_receipt(order_id: int) -> str:
+    """Leave a row of typical size: a dotted name, one argument and a short result."""
+    return f"receipt-{order_id}.pdf"
+
+
 @task(name="real")
 def real(number: int) -> None:
     """Update one row with the ORM."""

@@ -12,6 +12,7 @@ import sys
 import pytest
 from django.conf import settings
 
+from benchmarks.optimizations import OPTIMIZATIONS
 from benchmarks.peers.system import load_system
 from tests.support.processes import ROOT
 
@@ -60,6 +61,22 @@ def test_sessions_benchmark():
     assert re.search(r"\n\| one update( \| [\d,.]+){4} \|", result.stdout), (
         result.stdout
     )
+
+
+@pytest.mark.slow
+def test_disk_space_benchmark():
+    options = ["--db", settings.DATABASE, "--n", "40", "--days", "2"]
+    table = run_benchmark("disk_space", *options).stdout
+    assert re.search(r"\n\| 2 \| 40 \| [\d.]+ \| [1-9]", table), table
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OPTIMIZATIONS)
+def test_optimizations_benchmark(name):
+    if OPTIMIZATIONS[name].database != settings.DATABASE:
+        pytest.skip("The optimization is measured on another database")
+    result = run_benchmark("optimizations", "--only", name, "--n=20", "--turns=1")
+    assert float(result.stdout.split("|")[4]) > 0
 
 
 @pytest.mark.slow

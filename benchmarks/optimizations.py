@@ -1,0 +1,91 @@
+"""Measure each optimization that has its own code path: `python -m benchmarks.optimizations`.
+
+Processes with and without the optimization take turns. The table shows the ratios of
+their jobs per second.
+"""
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+from typing import NamedTuple
+from unittest import mock
+
+from benchmarks.database import environment, temporary_database
+from benchmarks.options import create_parser
+from tests.support.databases.servers import stop_on_signals
+
+
+class Optimization(NamedTuple):
+    database: str
+    #: The name of a measure of `benchmarks.speed`.
+    measure: str
+    #: The function that turns the optimization off if it does nothing; see apps.py.
+    function: str
+    prefetch: bool = True
+
+
+OPTIMIZATIONS = {
+    "one thread": Optimization(
+        "sqlite", "real jobs", "worker.child.thread_pool.ThreadParker.park_if_due"
+    ),
+    "prepared statements": Optimization(
+        "postgres", "real jobs", "db.enable_prepared_statements", prefetch=False
+    ),
+    "JSON_TABLE": Optimization(
+        "mysql", "dispatch many", "db.inserts._should_use_json_table"
+    ),
+    "JSON encoder": Optimization(
+        "sqlite", "dispatch many", "tasks.serialization.try_dump_flat"
+    ),
+}
+
+
+def main(arguments: list[str]) -> int:
+    """Run the benchmark and print a table row for each optimization."""
+    parser = create_parser("optimizations", __doc__)
+    parser.add_argument("--n", type=int, default=2000, help="jobs in each turn (2000)")
+    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--only", choices=OPTIMIZATIONS, help="print only this row")
+    options = parser.parse_args(arguments)
+    stop_on_signals()
+    if options.only:
+        compare(options.only, options.n, options.turns)
+        return 0
+    print("| optimization | database | measure | with / without | lowest to highest |")
+    print("|---|---|---|---|---|", flush=True)
+    # Django is set up for one database, so each row needs its own process.
+    command = [sys.executable, "-m", "benchmarks.optimizations", *arguments]
+    for name in OPTIMIZATIONS:
+        subprocess.run([*command, "--only", name], check=True)
+    return 0
+
+
+def compare(name: str, count: int, turns: int) -> None:
+    """Measure one optimization in alternating order, and print its row."""
+    database, measure_name, function, prefetch = OPTIMIZATIONS[name]
+    with temporary_database(database) as db_settings:
+        settings = json.dumps({"PREFETCH": prefetch})
+        os.environ |= environment(db_settings, BENCHMARK_SETTINGS=settings)
+        import django
+
+        django.setup()
+        from benchmarks.speed.measures import SpeedBenchmark
+
+        measure = SpeedBenchmark(db_settings, count, 0).measures()[measure_name]
+        ratios = []
+        for turn in range(turns):
+            rates = {}
+            for disabled in ("", function) if turn % 2 else (function, ""):
+                with mock.patch.dict(os.environ, BENCHMARK_WITHOUT=disabled):
+                    rates[disabled] = measure().value
+            ratios.append(rates[""] / rates[function])
+    print(
+        f"| {name} | {database} | {measure_name} | {statistics.median(ratios):.2f} "
+        f"| {min(ratios):.2f} to {max(ratios):.2f} |"
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
