@@ -1,0 +1,31 @@
+"""Run the examples in docs/steps.md."""
+
+from django_leasequeue.testing import run_jobs
+
+
+def test_retry_resumes_at_the_failed_step(manual):
+    page = manual("steps.md")
+    page.run()
+    page.shop.payments.charge.assert_called_once()
+    page.shop.shipping.create_label.assert_called_once()
+    job = page.shell["job"]
+    assert job.wait() == "ch_1001"
+    assert {step.round for step in job.steps.all()} == {1}
+
+
+def test_concurrent_async_steps(manual):
+    page = manual("steps.md")
+    page.run()
+    calls = []
+
+    def update(sku, **fields):
+        calls.append(sku)
+        if sku == "TEA-8" and calls.count(sku) == 1:
+            raise OSError
+
+    page.shop.search.update = update
+    job = page.shop.tasks.index_products.dispatch(["TEA-7", "TEA-8"]).job
+    assert [run.word for run in run_jobs(through=60)] == ["to be retried", "succeeded"]
+    assert calls.count("TEA-8") == 2
+    assert job.steps.count() == 2
+    assert job.steps.get(name="index:TEA-8").attempt == 2

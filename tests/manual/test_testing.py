@@ -1,0 +1,15 @@
+"""Run the example tests in docs/testing.md."""
+
+import unittest
+
+from django_leasequeue.testing import capture_jobs, run_jobs
+
+
+def test_examples(manual):
+    page = manual("testing.md")
+    page.run()
+    result = unittest.TestResult()
+    unittest.defaultTestLoader.loadTestsFromModule(page.shop.tests).run(result)
+    assert result.errors == result.failures == []
+    assert result.testsRun == page.text.count("    def test_")
+    page.shop.test_orders.test_a_receipt(run_jobs, capture_jobs)
