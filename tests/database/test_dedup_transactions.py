@@ -236,7 +236,7 @@ def test_documented_transient_errors_match():
     """The transient errors listed in docs/dedup.md match these tables for this database."""
     shown = {}
     for error_name, codes, inside in re.findall(
-        r"^- \*\*A (.+?)(?: failure)?\*\* \((.+?)\).* raises `(\w+)`",
+        r"^\| A ([\w ]+?)(?: failure)? \| ([^|`]+) \| `(\w+)`",
         documents.DEDUP_PAGE,
         re.M,
     ):
@@ -473,9 +473,11 @@ TESTS_BY_DOCUMENTED_ERROR = {
 
 
 def test_each_documented_error_has_tests():
-    assert re.findall(r"^- \*\*(.+?)\*\*", documents.DEDUP_PAGE, re.M) == list(
-        TESTS_BY_DOCUMENTED_ERROR
-    )
+    assert [
+        row[0]
+        for heading in ("transient error", "other error")
+        for row in documents.table(heading, documents.DEDUP_PAGE)
+    ] == list(TESTS_BY_DOCUMENTED_ERROR)
 
 
 # --- Query counts and session settings

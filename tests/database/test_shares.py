@@ -10,11 +10,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.monitoring import current, stuck
 from django_leasequeue.outcomes import RetryLater
 from django_leasequeue.states import Blocked
-from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
-from tests.support import documents
 from tests.support.job_rows import claim, ids, row, settle_with_retry, temporary_task
-from tests.support.processes import ROOT
 from tests.support.scheduling import (
     HALF_INTERVAL,
     INTERVAL,
@@ -120,10 +117,8 @@ def test_sweep_is_part_of_the_callers_transaction():
     assert count_turns() == 0
 
 
-def test_documented_examples(monkeypatch):
-    monkeypatch.setattr(registry, "_tasks_by_name", {})
-    blocks = documents.blocks("python", (ROOT / "docs/shares.md").read_text())
-    exec("".join(blocks), {"__name__": "tests.tasks"})
+def test_weighted_share_joins_unweighted_ones():
+    flood("a", 3), flood("z"), flood("g", 6, weight=3)
     sweep()
     assert keys(claim()) == "azgggaggga"
 

@@ -22,7 +22,7 @@ class DocumentedRace(Enum):
     """A race condition that the manual allows. The value is (section in docs/, description)."""
 
     FOLLOWER_CHECK = (
-        "jobs.md#jobs-that-follow-others",
+        "workflows.md#how-soon-a-follower-starts",
         "Followers are checked at any moment.",
     )
     BUSY = "jobs.md#manage-jobs", "An action lists a job as busy that is being changed."
@@ -32,7 +32,7 @@ class DocumentedRace(Enum):
         "An action on several jobs treats each by itself.",
     )
     RESUME_SELECTS_FIRST = (
-        "jobs.md#resume-a-workflow",
+        "workflows.md#changes-during-a-resume",
         "A resume selects its jobs first, and retries them later.",
     )
     WORKER_SKIPS_LOCKED = (

@@ -1205,7 +1205,7 @@ class Model:
             job.run_at = min(job.run_at, self.now)
         return True
 
-    # --- Followers and groups (jobs.md)
+    # --- Followers and groups (workflows.md)
 
     def check_followers(self):
         """Unblock or cancel the followers (jobs that wait for other jobs) whose wait is over.

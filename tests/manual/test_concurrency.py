@@ -1,0 +1,129 @@
+"""Tests that the examples in docs/concurrency.md behave as documented."""
+
+import pytest
+
+from django_leasequeue import Rate
+from django_leasequeue.conf import conf
+from django_leasequeue.models import Job
+from django_leasequeue.testing import moving_clock, run_jobs
+from tests.support import documents
+from tests.support.job_rows import claim, row
+
+
+@pytest.fixture
+def page(manual):
+    """Return the page with its tasks defined."""
+    page = manual("concurrency.md")
+    for block in page.blocks():
+        if block.code.startswith("# shop/tasks.py"):
+            block.run()
+    return page
+
+
+def key_and_limit(dispatch):
+    values = row(dispatch.job)
+    return values["concurrency_key"], values["concurrency_limit"]
+
+
+def test_keys(page):
+    for block in page.blocks("Concurrency keys"):
+        if block.language == "console":
+            assert [job.id for job in claim()] == [1, 3]
+        block.run()
+    tasks = page.shop.tasks
+    assert key_and_limit(tasks.refund_charge.dispatch("ch_1")) == ("payments", 3)
+    wider = tasks.sync_seller.using(concurrency=tasks.Concurrency("import", limit=2))
+    assert key_and_limit(wider.dispatch(1)) == ("import", 2)
+    braces = tasks.sync_seller.using(concurrency="{seller_id}")
+    assert key_and_limit(braces.dispatch(1)) == ("{seller_id}", 1)
+    run_jobs()
+    page.shop.payments.refund.assert_called_once_with("ch_1")
+
+
+def test_supersedes(page):
+    page.run("Only the newest")
+    run_jobs()
+    assert str(page.shop.models.Product.objects.get(pk=7).price) == "4.80"
+
+
+def test_rates_and_several_limits(page, settings, tmp_path):
+    settings.MEDIA_ROOT = tmp_path
+    page.run("Rate limits")
+    tasks = page.shop.tasks
+    assert Job.objects.get().limits == [{"key": "trial", "limit": 1, "per": 10}]
+    job = tasks.create_label.dispatch(1, 42).job
+    assert job.limits == [{"key": "carrier:1", "limit": 90, "per": 60}]
+    exports = [tasks.export_catalog.dispatch(seller) for seller in (1, 1, 2)]
+    assert key_and_limit(exports[0]) == ("seller:1", 1)
+    claim()
+    assert [row(result.job)["claims"] for result in exports] == [1, 0, 1]
+    assert "Green tea" in (tmp_path / tasks.export_catalog(1)).read_text()
+
+
+def test_table_of_start_times(page):
+    for rate, shown in documents.table("rate", page.text):
+        limited = page.shop.tasks.create_label.using(
+            rate=eval(rate.strip("`"), {"Rate": Rate})
+        )
+        Job.objects.dispatch_many([limited.spec(1, 42) for _ in range(6)])
+        starts = []
+        with moving_clock() as clock:
+            for second in range(0, 120, 20):
+                starts += [str(second)] * len(run_jobs())
+                clock.move(20)
+        assert ", ".join(starts) == shown
+
+
+def test_queue_concurrency_exempts_jobs_with_a_key(page):
+    page.run("A whole queue")
+    assert conf.get_errors() == []
+    tasks = page.shop.tasks
+    mail = tasks.create_label.using(queue="mail")
+    for _ in range(3):
+        assert key_and_limit(mail.dispatch(1, 42)) == ("queue:mail", 2)
+    refund = tasks.refund_charge.using(queue="mail").dispatch("ch_1")
+    assert key_and_limit(refund) == ("payments", 3)
+    assert tasks.create_label.dispatch(1, 42).job.concurrency_key is None
+    assert len(claim()) == 4
+
+
+def set_mail_rate(settings, limit):
+    rate = limit and {"limit": limit, "per": 3600}
+    settings.LEASEQUEUE = {"QUEUES": {"mail": {"RATE": rate}}}
+
+
+def dispatch_to_mail_queue(page, count):
+    mail = page.shop.tasks.create_label.using(queue="mail", rate=[])
+    Job.objects.dispatch_many([mail.spec(1, 42) for _ in range(count)])
+
+
+def test_new_queue_rate_neither_limits_nor_counts_waiting_jobs(page, settings):
+    dispatch_to_mail_queue(page, 4)
+    set_mail_rate(settings, 2)
+    assert len(run_jobs()) == 4
+    Job.objects.all().retry()
+    assert len(run_jobs()) == 4
+    dispatch_to_mail_queue(page, 4)
+    assert len(run_jobs()) == 2
+
+
+@pytest.mark.parametrize("old_limit", [None, 1])
+@pytest.mark.parametrize("example", [0, 1], ids=["python", "command"])
+def test_change_to_the_same_queue_applies_the_new_rate(
+    page, settings, old_limit, example
+):
+    set_mail_rate(settings, old_limit)
+    dispatch_to_mail_queue(page, 4)
+    jobs = Job.objects.values_list("pk", "queue", "priority", "run_at")
+    before = list(jobs.all())
+    set_mail_rate(settings, 2)
+    page.blocks("A new rate skips jobs that already wait")[example].run()
+    assert list(jobs.all()) == before
+    assert len(run_jobs()) == 2
+
+
+def test_change_to_the_same_queue_applies_the_new_concurrency(page):
+    dispatch_to_mail_queue(page, 4)
+    page.run("A whole queue")
+    page.blocks("A new rate skips jobs that already wait")[0].run()
+    assert len(claim()) == 2
