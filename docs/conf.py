@@ -1,10 +1,10 @@
-"""How the site is made of these pages.
+"""Sphinx configuration for the documentation site. To build the site:
 
     python -m pip install ".[docs]"
     python -m sphinx -W --keep-going docs build/site
 
-Warnings are errors there: a link that leads nowhere, a heading that does not exist, a page
-that no table of contents has. Nothing is fetched, by the build or by who reads the site.
+With -W, the build fails on a link to a missing page or heading, and on a page that isn't in
+any table of contents. Neither the build nor the site loads anything from other servers.
 """
 
 import re
@@ -16,7 +16,7 @@ from django.conf import settings
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# The docstrings are those of the package, which needs a project.
+# autodoc imports the package's models, so Django must be set up first.
 settings.configure(
     INSTALLED_APPS=[
         "django.contrib.auth",
@@ -34,10 +34,10 @@ release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["versi
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
 source_suffix = {".md": "markdown"}
 
-myst_heading_anchors = 4  # the anchors that other pages, and readers, link to
+myst_heading_anchors = 4  # Allow links to headings down to level 4.
 
 autodoc_member_order = "bysource"
-autodoc_typehints = "none"  # docstrings tell what is taken and returned
+autodoc_typehints = "none"  # The docstrings describe the types.
 
 html_theme = "furo"
 html_title = f"django-leasequeue {release}"
@@ -47,23 +47,23 @@ html_show_sphinx = False
 html_copy_source = False
 html_show_sourcelink = False
 
-# As in "`delay`: seconds", or "`min`, `max`: ..."
+# Matches the start of an argument's description, such as "`delay`: " or "`min`, `max`: ".
 ARGUMENT = re.compile(r"`\w+`(, `\w+`)*: ")
 
 
 def as_rst(app, what, name, obj, options, lines):
-    """Read a docstring as the Markdown that it is: `code`, and blocks that are indented.
+    """Convert a docstring's inline code and indented blocks from Markdown to reST.
 
-    An argument at the start of a line begins a paragraph.
+    Each argument's description gets its own paragraph. `lines` is changed in place.
     """
-    made = []
+    converted = []
     for number, line in enumerate(lines):
         if line.startswith("    "):
-            made.append(line)
+            converted.append(line)
             continue
-        if ARGUMENT.match(line) and made and made[-1]:
-            made.append("")
-        made.append(
+        if ARGUMENT.match(line) and converted and converted[-1]:
+            converted.append("")
+        converted.append(
             "".join(
                 f"`{part}`"
                 if part.startswith("`")
@@ -72,10 +72,10 @@ def as_rst(app, what, name, obj, options, lines):
             )
         )
         if line.endswith(":") and "".join(lines[number + 2 : number + 3])[:4] == "    ":
-            made[-1] += ":"
-    lines[:] = made
+            converted[-1] += ":"
+    lines[:] = converted
 
 
 def setup(app):
-    """Called by Sphinx."""
+    """Register the docstring conversion with Sphinx."""
     app.connect("autodoc-process-docstring", as_rst)

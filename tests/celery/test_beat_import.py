@@ -19,6 +19,7 @@ from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.celery import fresh_app
 from tests.celery.fresh_app import load
+from tests.manual.pages import Page
 from tests.support.processes import ROOT
 
 pytest.importorskip(
@@ -83,6 +84,11 @@ def run_import(*arguments):
     output = StringIO()
     call_command("importcelerybeat", *arguments, stdout=output, stderr=output)
     return output.getvalue()
+
+
+def test_documented_output(create_row, settings):
+    create_row("Sales report")
+    Page("commands.md", None, settings).run("importcelerybeat")
 
 
 def test_interval_keeps_its_times_and_options(create_row, requests):

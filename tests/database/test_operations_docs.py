@@ -6,7 +6,6 @@ import logging.config
 import re
 import shlex
 import sys
-from argparse import ArgumentParser
 from types import ModuleType
 from unittest import mock
 
@@ -17,9 +16,7 @@ from django_leasequeue import every, history
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import why
 from django_leasequeue.jobs.causes import CauseKind
-from django_leasequeue.management import job_actions, job_reports
 from django_leasequeue.management.commands import checkjobs
-from django_leasequeue.management.commands.jobs import SUBCOMMANDS
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
@@ -30,9 +27,6 @@ from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
 TROUBLESHOOTING_PAGE = (ROOT / "docs/troubleshooting.md").read_text()
-COMMANDS_PAGE = (ROOT / "docs/commands.md").read_text()
-JOBS_COMMAND_SECTION = COMMANDS_PAGE.partition("\n## jobs\n")[2].partition("\n## ")[0]
-[JOBS] = documents.blocks("console", JOBS_COMMAND_SECTION)
 [REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
 WHY, TIMELINE = documents.blocks("python", TROUBLESHOOTING_PAGE)
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
@@ -56,39 +50,6 @@ def documented_names(text, title):
     section = text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
     starts = re.findall(r"^- (`[\w-]+`(?:, `\w+`)*)", section, re.M)
     return ", ".join(starts).replace("`", "").split(", ")
-
-
-def test_documented_jobs_commands_run():
-    def send_receipt(order_id):
-        pass
-
-    JobFactory(pk=41, failed=True, group="import-2049")
-    JobFactory(pk=42, failed=True, errors=[{"exception_class": "builtins.KeyError"}])
-    JobFactory(pk=43, scheduled=True)
-    with temporary_task(send_receipt, name="shop.tasks.send_receipt"):
-        codes = [
-            (line.split()[4], run_documented_command(line))
-            for line in JOBS.splitlines()
-        ]
-    # Commands without --yes exit with 2, as there is no terminal for the confirmation prompt.
-    assert [(verb, code) for verb, code in codes if code] == [
-        ("retry", 2),
-        ("retry", 2),
-        ("resume", 2),
-        ("change", 2),
-    ]
-    assert Job.objects.get(task="shop.tasks.send_receipt").args == [7]
-
-
-def test_documented_subcommands_and_limits():
-    assert sorted(documented_names(COMMANDS_PAGE, "jobs")) == sorted(SUBCOMMANDS)
-    assert (
-        f"{job_actions.MAX_JOBS_PER_ACTION:,} jobs a call"
-        in JOBS_COMMAND_SECTION.replace("\n", " ")
-    )
-    parser = ArgumentParser()
-    job_reports.add_list_arguments(parser)
-    assert f"`--limit` ({parser.get_default('limit')})" in JOBS_COMMAND_SECTION
 
 
 def test_restored_backup_snippet_cancels_jobs_and_pauses_schedules():

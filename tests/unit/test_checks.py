@@ -621,7 +621,9 @@ def test_e304_celery_url_without_the_bridge(settings, monkeypatch):
 
 # --- The documented list of check ids
 
-DOCUMENTED_CHECK_RE = re.compile(r"^- `leasequeue\.([EW]\d{3})`: (.+)$", re.M)
+DOCUMENTED_CHECK_RE = re.compile(
+    r"^\| `leasequeue\.([EW]\d{3})`(?: †)? \| (.+) \| (.+) \|$", re.M
+)
 
 
 def documented_check_ids():

@@ -2,6 +2,7 @@
 
 import argparse
 import importlib
+import inspect
 import pkgutil
 import re
 from dataclasses import MISSING, fields
@@ -14,6 +15,7 @@ import django_leasequeue.management.commands as commands
 from django_leasequeue import backoff, conf, signals
 from django_leasequeue.clock import INHERIT
 from django_leasequeue.conf.settings import PER_QUEUE_KEYS, SETTINGS, parse_retention
+from django_leasequeue.management.job_actions import MAX_JOBS_PER_ACTION
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
@@ -43,6 +45,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "step_store",
     "database",
 }
+API_ROW = re.compile(r"\| `([\w.]+)(\(.*?\))?` \| (.+) \| \[.+\]\(\w+\.md.*\) \|")
 COMMAND_NAMES = [module.name for module in pkgutil.iter_modules(commands.__path__)]
 
 
@@ -89,7 +92,7 @@ def test_settings_example_is_valid(settings):
     exec(block, namespace)
     settings.LEASEQUEUE = namespace["LEASEQUEUE"]
     assert conf.conf.get_errors() == []
-    assert (conf.conf.threads, conf.conf.concurrency("video")) == (8, 2)
+    assert (conf.conf.threads, conf.conf.concurrency("imports")) == (8, 2)
 
 
 def test_task_options_are_documented():
@@ -155,7 +158,7 @@ def own_options(parser):
 def test_every_command_has_a_section():
     titles = re.findall(r"^## (.+)$", page("commands"), re.M)
     assert sorted(", ".join(titles).split(", ")) == sorted(
-        [*COMMAND_NAMES, "importcelerybeat"]
+        [*COMMAND_NAMES, "importcelerybeat", "Durations and times"]
     )
 
 
@@ -167,8 +170,9 @@ def test_command_options_are_documented(name):
     introduction = page("commands").partition("\n## ")[0]
     assert "Every command takes `--database ALIAS`." in introduction
     del actions["--database"]
-    assert re.search(r"exits with 0 if .+, 1 if .+, and 2 if ", introduction)
-    items = re.findall(r"^- (`--.+?`): (.*(?:\n  .*)*)", text, re.M)
+    assert [row[0] for row in documents.table("exit code", introduction)] == [*"012"]
+    assert f"$ python manage.py {name}" in text
+    items = documents.table("option", text)
     rows = [
         (one, description)
         for flags, description in items
@@ -206,46 +210,138 @@ def test_jobs_subcommands_are_documented():
         if isinstance(action, argparse._SubParsersAction)
     ]
     text = section(page("commands"), "jobs")
-    filters = ", ".join(row[0] for row in documents.table("filter", text))
-    assert "Every verb takes `--json` and `--database`." in text
-    reports, _, changes = text.partition("### Changes to jobs")
-    of_changes = changes.partition("\n- ")[0]
-    listed = {
-        verb: {"--json", "--database"}
-        | set(
-            re.findall(
-                r"--[\w-]+", f"{shared} {description}".replace("(#filters)", filters)
-            )
-        )
-        for part, shared in ((reports, ""), (changes, of_changes))
-        for verb, description in re.findall(
-            r"^- `([\w-]+)` (.*(?:\n  .*)*)", part, re.M
-        )
-    }
-    assert listed == {
-        verb: set(own_options(parser)) - {"-h", "--help"}
-        for verb, parser in verbs.choices.items()
-    }
+    assert "Every subcommand takes `--json` and `--database`." in text
+    assert f"{MAX_JOBS_PER_ACTION:,} jobs a call" in text
+    changes = text.partition("### Changes to jobs")[2]
+    sections = dict(re.findall(r"^#### jobs (\S+)\n(.*?)(?=^#)", text, re.M | re.S))
+    assert sections.keys() == verbs.choices.keys()
+    for verb, body in sections.items():
+        subparser = verbs.choices[verb]
+        assert f"(#jobs-{verb})" in text
+        assert f"$ python manage.py jobs {verb}" in body
+        rows = documents.table("option", body)
+        for row in rows:
+            if row[0] == "`--limit`" and (limit := subparser.get_default("limit")):
+                assert f"by default {limit}." in row[-1], verb
+        listed = {"--json", "--database"}
+        if body in changes:
+            listed.add("--yes")
+        if body in changes or verb == "list":
+            rows += documents.table("filter", text)
+        listed.update(*(strip_backticks(row[0]).split(", ") for row in rows))
+        assert listed == set(own_options(subparser)), verb
+
+
+def test_every_example_command_shows_its_output():
+    assert re.findall(r"^\$ .*\n(?=\$|```)", page("commands"), re.M) == []
 
 
 def directives():
-    """Return the autodoc directives in docs/api.md as (kind, dotted name, options) tuples."""
+    """Return the autodoc directives of the site as (kind, dotted name, options) tuples."""
     return re.findall(
-        r"^\.\. auto(\w+):: ([\w.]+)(?:\(\))?\n((?:   :.*\n)*)", page("api"), re.M
+        r"^\.\. auto(\w+):: ([\w.]+)(?:\(\))?\n((?:   :.*\n)*)",
+        page("api/docstrings"),
+        re.M,
     )
 
 
-def test_documented_api_names_exist():
-    for kind, name, options in directives():
+def api_rows():
+    """Yield (owner, name, parameters, description) for each row of docs/api.md."""
+    for text in page("api").split("\n## ")[1:]:
+        module = text.partition("\n")[0].replace("Other modules", "django_leasequeue")
+        for row in re.findall(r"^\| `.*", text, re.M):
+            match = API_ROW.fullmatch(row.replace(".filter(...)", ""))
+            assert match, f"Expected a name, a description and a link: {row}"
+            path, parameters, description = match.groups()
+            # Some methods exist only on a queryset, and not on its manager.
+            if ".filter(...)" not in row:
+                pkgutil.resolve_name(f"{module}.{path}")
+            parent, _, name = f"{module}.{path}".rpartition(".")
+            owner = pkgutil.resolve_name(parent)
+            if parent.endswith(".objects"):
+                owner = type(owner.all())
+            yield owner, name, parameters, description
+
+
+def published_names():
+    """Yield (owner, name) for the classes, functions and members that the site documents."""
+    for kind, path, options in directives():
+        members, excluded = (
+            "".join(re.findall(rf" :{option}: (.+)", options)).replace(",", "").split()
+            for option in ("members", "exclude-members")
+        )
         if kind == "module":
-            owner = importlib.import_module(name)
+            module = importlib.import_module(path)
+            names = members or exported_names(module)
         else:
-            module, _, last = name.rpartition(".")
-            module = module or "django_leasequeue.models"
-            owner = getattr(importlib.import_module(module), last)
-        for listed in re.findall(r" :members: (.+)", options):
-            for member in listed.split(", "):
-                assert hasattr(owner, member) or member in dir(owner), (name, member)
+            parent, _, name = path.rpartition(".")
+            module = importlib.import_module(parent or "django_leasequeue.models")
+            names = [name]
+            yield from ((getattr(module, name), member) for member in members)
+        for name in set(names) - set(excluded):
+            yield module, name
+            if inspect.isclass(cls := getattr(module, name)):
+                for member in documented_members(cls) - set(excluded):
+                    yield cls, member
+
+
+def exported_names(module):
+    return getattr(module, "__all__", None) or [
+        name
+        for name, value in vars(module).items()
+        if getattr(value, "__module__", "") == module.__name__ and name[0] != "_"
+    ]
+
+
+def documented_members(cls):
+    return {
+        name
+        for name, value in vars(cls).items()
+        if inspect.isfunction(value) or isinstance(value, property)
+        if value.__doc__ and name[0] != "_"
+    }
+
+
+def test_api_page_lists_every_public_name():
+    listed = set()
+    for owner, name, _, description in api_rows():
+        aliases = re.findall(r"(?:Async|Alias): `(\w+)", description)
+        assert all(hasattr(owner, alias) for alias in aliases), name
+        listed |= {(owner, each) for each in [name, *aliases]}
+        # A class's row may describe its members.
+        if inspect.isclass(cls := getattr(owner, name)):
+            members = ["as_dict", *re.findall(r"`(\w+)", description)]
+            listed |= {(cls, member) for member in members}
+    # The context's attributes are listed in docs/options.md.
+    listed |= {
+        (JobContext, name)
+        for name, value in vars(JobContext).items()
+        if isinstance(value, property) or name in WORKER_ONLY_ATTRIBUTES
+    }
+    public = set(published_names()) | {
+        (signals, name)
+        for name, value in vars(signals).items()
+        if isinstance(value, Signal)
+    }
+    assert sorted(f"{owner.__name__}.{name}" for owner, name in public - listed) == []
+
+
+def test_api_page_shows_the_real_signatures():
+    for owner, name, shown, _ in api_rows():
+        value = getattr(owner, name)
+        if shown is None:
+            assert not inspect.isfunction(value), name
+            continue
+        parameters = [
+            parameter.replace(annotation=parameter.empty)
+            for parameter in inspect.signature(value).parameters.values()
+            if parameter.name != "self"
+        ]
+        if shown.endswith(", ...)"):
+            # The ellipsis stands for the options of a dispatch.
+            assert {each.name for each in parameters} == set(JobSpec._fields), name
+            shown, parameters = shown.replace(", ...", ""), parameters[:3]
+        assert shown == str(inspect.Signature(parameters)).replace("'", '"'), name
 
 
 def test_guarantees_name_tests_that_exist():
