@@ -15,7 +15,7 @@ from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite",
-    reason="The README's project uses SQLite; tests/database runs its code on every database",
+    reason="The README's project uses SQLite; tests/manual runs its code on every database",
 )
 
 
@@ -24,9 +24,8 @@ def project(tmp_path):
     """Create a project with an app `shop`, and add the README's snippets to its files."""
     run(tmp_path, "-m", "django", "startproject", "site_of_ann", ".")
     run(tmp_path, "manage.py", "startapp", "shop")
-    for snippet in documents.snippets(documents.TASKS):
-        with (tmp_path / "shop" / "tasks.py").open("a") as file:
-            file.write(snippet.code)
+    quick_start, _tour = documents.snippets(documents.TASKS)
+    (tmp_path / "shop" / "tasks.py").write_text(quick_start.code)
     with (tmp_path / "site_of_ann" / "settings.py").open("a") as file:
         file.write('INSTALLED_APPS += ["shop"]\n')
         file.write("".join(s.code for s in documents.snippets(documents.SETTINGS)))

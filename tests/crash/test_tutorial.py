@@ -21,6 +21,7 @@ from urllib.request import HTTPCookieProcessor, build_opener
 import pytest
 from django.conf import settings
 
+from tests.manual.pages import matches
 from tests.support.databases.servers import free_port
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.processes import ROOT
@@ -34,6 +35,11 @@ LONG_RUNNING_COMMAND_RE = re.compile(r"manage\.py (runjobs|runserver)$")
 # These options prevent pip from downloading anything.
 PIP = "pip install --no-index --no-build-isolation"
 ACTIVATE = ". .venv/bin/activate"
+
+
+def missing_lines(shown, printed):
+    """Return the shown lines that weren't printed. Parallel jobs print in any order."""
+    return [line for line in shown if not matches(f"...{line.strip()}...", printed)]
 
 
 class TutorialReader:
@@ -61,8 +67,13 @@ class TutorialReader:
 
     def follow(self):
         """Carry out the whole tutorial, and leave the long-running commands running."""
+        handlers = {
+            "python": self.write,
+            "pycon": self.run_shell_block,
+            "console": self.run_console_block,
+        }
         for language, block in re.findall(r"^```(\w+)\n(.*?)^```$", PAGE, re.M | re.S):
-            {"python": self.write, "console": self.run_console_block}[language](block)
+            handlers[language](block)
 
     def write(self, block):
         """Write a code block to the file named in its first line."""
@@ -73,6 +84,12 @@ class TutorialReader:
         with (self.directory / name).open(mode) as file:
             file.write(code)
 
+    def run_shell_block(self, block):
+        """Run a pycon block as a doctest in `manage.py shell`."""
+        (self.directory / "shell.txt").write_text(block)
+        code = "import doctest; assert not doctest.testfile('shell.txt', False).failed"
+        self.run(f'python manage.py shell --command "{code}"')
+
     def run_console_block(self, block):
         """Run the commands of a console block, and check that each prints the output
         shown below it.
@@ -82,11 +99,10 @@ class TutorialReader:
             command = command.replace("~/django_leasequeue", str(ROOT))
             command = command.replace("pip install", PIP)
             if LONG_RUNNING_COMMAND_RE.search(command):
-                self.start(command)
+                self.start(command, expected)
                 continue
             printed = self.run(command)
-            for line in expected:
-                assert line in printed, (command, printed)
+            assert not missing_lines(expected, printed), (command, printed)
 
     def run(self, command):
         if command.startswith("cd "):
@@ -114,7 +130,7 @@ class TutorialReader:
         [site] = (self.directory / ".venv/lib").glob("python*/site-packages")
         (site / "lent.pth").write_text(sysconfig.get_path("purelib"))
 
-    def start(self, command):
+    def start(self, command, expected):
         """Start a long-running command, and wait until it has done what the tutorial describes."""
         if command.endswith("runserver"):
             command += f" {self.port} --noreload"
@@ -131,13 +147,13 @@ class TutorialReader:
             )
         self.running[log.stem] = process, log
         if log.stem == "runjobs":
-            eventually(lambda: re.search(r"Job 2.*succeeded", log.read_text()))
+            eventually(lambda: not missing_lines(expected, log.read_text()))
         else:
             self.browse()
 
     def browse(self):
         """Open the tutorial's URLs, and assert that the pages show what it describes."""
-        hello, jobs = (
+        order, jobs, dashboard = (
             url.replace(":8000", f":{self.port}")
             for url in re.findall(r"<(http://127\S+)>", PAGE)
         )
@@ -149,20 +165,23 @@ class TutorialReader:
 
         def is_up():
             with contextlib.suppress(URLError):
-                return get(hello)
+                return get(order)
 
-        assert eventually(is_up)[1] == "Job 3: added"
+        assert eventually(is_up)[1] == "Order 2 is placed."
         login, _ = get(jobs)
         token = next(cookie.value for cookie in jar if cookie.name == "csrftoken")
         form = {"csrfmiddlewaretoken": token, "username": "ann", "password": "tutorial"}
         assert "/login/" in login
         get(login, urlencode(form).encode())
         page = eventually(
-            lambda: (page := get(jobs)[1]).lower().count("succeeded</") >= 3 and page
+            lambda: (page := get(jobs)[1]).lower().count("succeeded</") >= 4 and page
         )
-        assert "shop.tasks.greet" in page and "shop.tasks.fetch_price" in page
+        assert "shop.tasks.send_receipt" in page and "shop.tasks.charge_order" in page
         _, second = get(f"{jobs}2/change/")
-        assert "The shop does not answer." in second
+        assert "The payment provider does not answer." in second
+        _, log = self.running["runjobs"]
+        worker = re.search(r"ready as worker (\S+)\.", log.read_text())[1]
+        assert worker in get(dashboard)[1]
 
     def press_ctrl_c(self, name):
         process, log = self.running[name]

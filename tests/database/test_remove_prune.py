@@ -3,18 +3,14 @@
 import pytest
 
 from django_leasequeue import Dedup
-from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import RetentionRule
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import remove
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.states import Status
 from django_leasequeue.worker.run import runner
-from tests.support import documents
 from tests.support.factories import JobFactory
 from tests.support.job_rows import capture_statements, claim, table, temporary_task
-from tests.support.processes import ROOT
 from tests.support.task_runs import make_context
 from tests.support.token_guard import require_lease_token
 from tests.tasks import add
@@ -314,21 +310,6 @@ def test_prune_with_nothing_to_delete_sends_few_queries():
         assert prune() == {}
     assert len(seen) <= 12, seen
     assert all(sql.startswith("SELECT") and "FOR UPDATE" not in sql for sql in seen)
-
-
-def test_retention_docs_example(settings):
-    """The settings in docs/retention.md have the documented effect."""
-    text = (ROOT / "docs/retention.md").read_text()
-    [code] = documents.blocks("python", text)
-    exec(code, namespace := {})
-    settings.LEASEQUEUE = namespace["LEASEQUEUE"]
-    assert conf.get_errors() == []
-    assert conf.retention("audit") == dict.fromkeys(FINAL, RetentionRule())
-    assert conf.retention("mail") == {
-        "succeeded": RetentionRule(3600),
-        "failed": RetentionRule(90 * DAY, 1000),
-        "cancelled": RetentionRule(0),
-    }
 
 
 def test_prune_rejects_filtered_queryset():

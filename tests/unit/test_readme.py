@@ -49,6 +49,7 @@ def test_links_are_not_broken():
         assert file.exists(), target
         if heading:
             titles = re.findall(r"^#+ (.+)$", file.read_text(), re.MULTILINE)
+            titles = [re.sub(r"[^\w -]", "", title) for title in titles]
             assert heading in [title.lower().replace(" ", "-") for title in titles]
 
 

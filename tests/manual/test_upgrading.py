@@ -1,0 +1,12 @@
+"""Run the example of docs/upgrading.md."""
+
+from django_leasequeue.testing import run_jobs
+from tests.support.factories import JobFactory
+
+
+def test_renamed_task_runs_waiting_job(manual, mailoutbox):
+    manual("upgrading.md").run()
+    JobFactory(task="shop.tasks.mail_receipt", args=[42])
+    run_jobs()
+    [mail] = mailoutbox
+    assert (mail.subject, mail.body) == ("Your receipt", "You paid 9.00.")
