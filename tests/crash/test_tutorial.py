@@ -57,6 +57,8 @@ class TutorialReader:
         self.environment |= {
             "PIP_NO_COMPILE": "1",
             "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+            # A task's print() must appear at once, as it does in a terminal.
+            "PYTHONUNBUFFERED": "1",
         }
         self.environment["PATH"] = os.pathsep.join(
             [str(Path(sys.executable).parent), self.environment["PATH"]]
