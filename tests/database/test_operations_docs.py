@@ -12,26 +12,21 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_leasequeue import every, history
+from django_leasequeue import every
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs import why
-from django_leasequeue.jobs.causes import CauseKind
 from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
 from tests import tasks
 from tests.support import documents
-from tests.support.factories import JobFactory, make_worker
+from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
-TROUBLESHOOTING_PAGE = (ROOT / "docs/troubleshooting.md").read_text()
 [REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
-WHY, TIMELINE = documents.blocks("python", TROUBLESHOOTING_PAGE)
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
-[CHECKS] = documents.blocks("console", MONITORING_PAGE)
-URLS, TRACING, SENTRY, JSON_LOG, JOB_LOG = documents.blocks("python", MONITORING_PAGE)
+URLS, SENTRY, JSON_LOG, JOB_LOG, TRACING = documents.blocks("python", MONITORING_PAGE)
 
 
 def run_documented_command(line):
@@ -43,13 +38,6 @@ def run_documented_command(line):
     except CommandError as error:
         return error.returncode
     return 0
-
-
-def documented_names(text, title):
-    """Return the names that start the list items in the section with the given title."""
-    section = text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-    starts = re.findall(r"^- (`[\w-]+`(?:, `\w+`)*)", section, re.M)
-    return ", ".join(starts).replace("`", "").split(", ")
 
 
 def test_restored_backup_snippet_cancels_jobs_and_pauses_schedules():
@@ -96,50 +84,6 @@ def test_sentry_example(monkeypatch):
         None,
         {},
     ]
-
-
-def test_why_example(capsys):
-    job = JobFactory(pk=41)
-    exec(WHY, {"job": job, "Job": Job})
-    assert (
-        capsys.readouterr().out
-        == "No worker is alive: none was seen in the last minute. Start one with manage.py "
-        "runjobs.\n"
-    )
-    for part in ("job.why()", "Job.objects.why(41)", "job.awhy()"):
-        assert part in WHY
-
-
-def test_documented_causes_are_complete():
-    assert documented_names(TROUBLESHOOTING_PAGE, "Causes") == [
-        kind.value for kind in CauseKind
-    ]
-    assert (
-        f"the first {why.MAX_COUNTED_JOBS_AHEAD:,} are counted" in TROUBLESHOOTING_PAGE
-    )
-
-
-def test_timeline_example(capsys):
-    exec(TIMELINE, {"job": JobFactory(leased=True)})
-    assert "Dispatched." in capsys.readouterr().out
-    documented = documented_names(TROUBLESHOOTING_PAGE, "What happened to my job?")
-    assert sorted(documented) == sorted(kind.value for kind in history.Kind)
-    assert f"the newest {history.MAX_TIMELINE_STEPS} are listed" in TROUBLESHOOTING_PAGE
-
-
-@pytest.mark.django_db(databases=["default", "other"])
-def test_checkjobs_examples(capsys):
-    codes = [run_documented_command(line) for line in CHECKS.splitlines()]
-    assert codes == [0, 0]
-    JobFactory()
-    make_worker()
-    assert [run_documented_command(line) for line in CHECKS.splitlines()] == [0, 0]
-    assert (
-        run_documented_command(
-            "$ python manage.py checkjobs --host --max-age none --no-worker-needed"
-        )
-        == 1
-    )
 
 
 def test_documented_checkjobs_defaults():
@@ -214,17 +158,17 @@ def test_job_filter_example(capsys):
     with (
         mock.patch("logging.config._clearExistingHandlers"),
         mock.patch.object(logging.root, "handlers", []),
-        temporary_task(lambda: shop.info("Charging."), name="shop.charge"),
+        temporary_task(lambda: shop.info("Charging."), name="shop.tasks.charge_order"),
     ):
         logging.config.dictConfig(names["LOGGING"])
         try:
-            job = JobFactory(task="shop.charge", args=[])
+            job = JobFactory(pk=41, task="shop.tasks.charge_order", args=[])
             run_documented_command(f"$ python manage.py runjobs --job {job.pk}")
             shop.info("Outside.")
         finally:
             logging.root.setLevel(level)
     lines = capsys.readouterr().err.splitlines()
-    assert f"INFO [{job.pk} shop.charge] Charging." in lines
+    assert documents.blocks("text", MONITORING_PAGE)[0].strip() in lines
     assert lines[-1] == "INFO [- -] Outside."
 
 

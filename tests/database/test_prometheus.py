@@ -91,7 +91,7 @@ def test_scrape_error_responses(monkeypatch):
 
 
 def test_documented_metrics_match_exported_metrics(text):
-    listed = re.findall(r"^- `(leasequeue_\w+)`", MONITORING_PAGE, re.M)
+    listed = re.findall(r"^\| `(leasequeue_\w+)`", MONITORING_PAGE, re.M)
     assert sorted(listed) == sorted(re.findall(r"^# TYPE (\w+)", text, re.M))
     names = re.compile(r"leasequeue_\w+")
     assert {*names.findall(ALERTS + DASHBOARD)} <= {*names.findall(text)}

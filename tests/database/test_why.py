@@ -31,10 +31,9 @@ CAUSES = (ROOT / "docs/troubleshooting.md").read_text().partition("\n## Causes\n
 DOCUMENTED_DATA_KEYS = {
     kind: set(re.findall(r"`(\w+)`", names))
     for kind, names in re.findall(
-        r"^- `(\w+)`(.*(?:\n  .*)*)", CAUSES.partition("\n## ")[0], re.M
+        r"^\| `(\w+)` \|.*\|(.*)\|$", CAUSES.partition("\n## ")[0], re.M
     )
 }
-DOCUMENTED_DATA_KEYS["lease_past"] = DOCUMENTED_DATA_KEYS["running"]
 ERROR = {
     "exception_class": "builtins.OSError",
     "message": "no route\nto the host",

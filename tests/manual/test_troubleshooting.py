@@ -1,0 +1,37 @@
+"""Check the examples and tables of docs/troubleshooting.md."""
+
+from django_leasequeue import history
+from django_leasequeue.jobs import why
+from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.models import Job
+from tests.support import documents
+from tests.support.factories import JobFactory
+from tests.support.processes import ROOT
+
+PAGE = (ROOT / "docs/troubleshooting.md").read_text()
+
+
+def documented_kinds(heading):
+    rows = documents.table("kind", PAGE.partition(f"\n## {heading}\n")[2])
+    return [kind.strip("`") for row in rows for kind in row[0].split(", ")]
+
+
+def test_examples(manual):
+    page = manual("troubleshooting.md")
+    JobFactory(pk=41, task="shop.tasks.send_receipt", queue="mail", args=[42])
+    page.run("My job doesn't run", "What happened to my job?", "Causes", "Events")
+    page.run("How do I empty a queue?")
+    assert Job.objects.get().status == "cancelled"
+    for call in ("job.why()", "Job.objects.why(41)", "job.awhy()"):
+        assert call in page.blocks("Causes")[0].code
+
+
+def test_documented_causes_are_complete():
+    assert documented_kinds("Causes") == [kind.value for kind in CauseKind]
+    assert f"the first {why.MAX_COUNTED_JOBS_AHEAD:,} are counted" in PAGE
+
+
+def test_documented_events_are_complete():
+    kinds = sorted(kind.value for kind in history.Kind)
+    assert sorted(documented_kinds("Events")) == kinds
+    assert f"the newest {history.MAX_TIMELINE_STEPS} are listed" in PAGE
