@@ -39,7 +39,9 @@ ACTIVATE = ". .venv/bin/activate"
 
 def missing_lines(shown, printed):
     """Return the shown lines that weren't printed. Parallel jobs print in any order."""
-    return [line for line in shown if not matches(f"...{line.strip()}...", printed)]
+    # print() writes its newline separately, so a log line may get in between.
+    lines = re.sub(r"(?<=\S)(?=\d{4}-\d\d-\d\d )", "\n", printed).splitlines()
+    return [line for line in shown if not any(matches(line, text) for text in lines)]
 
 
 class TutorialReader:
