@@ -166,7 +166,7 @@ def holds_dedup_id(job: Any) -> bool:
 
 
 def get_values_to_release_dedup_id() -> dict[str, Any]:
-    """Return the update() arguments that free a job's dedup id for use by another job.
+    """Return the update() arguments that release a job's dedup id for use by another job.
 
     The old value is kept in `released_dedup_id`. That key must come first, because
     MySQL evaluates assignments from left to right and would otherwise copy a NULL.

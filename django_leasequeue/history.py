@@ -395,8 +395,8 @@ def _get_message_templates() -> dict[str, tuple[str, str]]:
             ),
         ),
         events.RETRIED: (
-            _("Requeued for a new round of attempts."),
-            _("Requeued by %(by)s for a new round of attempts."),
+            _("Manually retried, for a new round of attempts."),
+            _("Manually retried by %(by)s, for a new round of attempts."),
         ),
         events.MADE_DUE: (
             _("Rescheduled to run immediately."),

@@ -160,17 +160,17 @@ CANCEL_ACTION = JobAction(
 RETRY_ACTION = JobAction(
     name="retry",
     action=actions.RETRY,
-    action_menu_label=_("Run the selected jobs again"),
-    title=_("Run jobs again?"),
+    action_menu_label=_("Retry the selected jobs"),
+    title=_("Retry jobs?"),
     effect_descriptions_by_status={
         Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _("not changed: running"),
-        **dict.fromkeys(FINAL, _("will run again, with its attempts reset")),
+        **dict.fromkeys(FINAL, _("will be retried, with its attempts reset")),
     },
     result_messages={
         "retried": ngettext_lazy(
-            "%(count)d job will run again.",
-            "%(count)d jobs will run again.",
+            "%(count)d job will be retried.",
+            "%(count)d jobs will be retried.",
             "count",
         ),
         "conflicts": ngettext_lazy(
@@ -298,15 +298,15 @@ RELEASE_ACTION = JobAction(
     effect_descriptions_by_status={
         Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _(
-            "will be released from its worker and requeued, or cancelled if that was requested. "
+            "will be released from its worker, or cancelled if that was requested. "
             "Until the worker notices, the job may run twice at the same time"
         ),
         **_ALREADY_FINISHED_DESCRIPTIONS,
     },
     result_messages={
         "released": ngettext_lazy(
-            "%(count)d job was released from its worker and requeued.",
-            "%(count)d jobs were released from their workers and requeued.",
+            "%(count)d job was released from its worker.",
+            "%(count)d jobs were released from their workers.",
             "count",
         ),
         "cancelled": ngettext_lazy(

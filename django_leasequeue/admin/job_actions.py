@@ -508,10 +508,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """
         cancelled_again_message = _(
             "Cancelled again, since a job that they follow did not succeed: %(jobs)s. "
-            "“Resume workflow” also runs that job again, if it has failed."
+            "“Resume workflow” also retries that job, if it has failed."
         )
         left_cancelled_message = _(
-            "These followers stay cancelled unless you resume the workflow or run them again too: "
+            "These followers stay cancelled unless you resume the workflow or retry them too: "
             "%(jobs)s."
         )
         for text, ids in (

@@ -95,7 +95,7 @@ class JobResumeAdmin(JobActionsAdmin):
             return buttons
         rows = _get_job_table()
         workflow = Workflow(rows, rows.filter(pk=job.pk), BUTTON_READ_LIMIT)
-        # For a job without a workflow, "Run again" does the same.
+        # For a job without a workflow, "Retry" does the same.
         if len(workflow.jobs) > 1 and _has_jobs_to_retry(workflow):
             url = reverse(
                 f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk]
@@ -232,7 +232,7 @@ class JobResumeAdmin(JobActionsAdmin):
     def _confirm_resume(
         self, request: HttpRequest, selected: QuerySet[Job], **extra_context: Any
     ) -> TemplateResponse:
-        """Render the confirmation page, which lists the jobs that will run again."""
+        """Render the confirmation page, which lists the jobs that will be retried."""
         workflow = Workflow(_get_job_table(), selected, CONFIRMATION_READ_LIMIT)
         context = {
             **self.get_page_context(request, RESUME_ACTION.title),

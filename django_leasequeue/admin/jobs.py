@@ -424,7 +424,7 @@ class JobAdmin(
     def attempts_made(self, job: AnnotatedJob) -> str:
         """Show the attempts used and allowed, such as "2 / 5".
 
-        If the job was requeued because its worker was lost, also show how often that
+        If the job was recovered because its worker was lost, also show how often that
         happened.
         """
         attempts = self.attempt_count(job)

@@ -60,7 +60,7 @@ class Conf:
         return get_queue_setting("SAFETY_BUFFER", queue)
 
     def max_recoveries(self, queue: str) -> int:
-        """Return how many times a job is run again after its worker has died."""
+        """Return how often a job is recovered after crashing a process in which it ran alone."""
         return get_queue_setting("MAX_RECOVERIES", queue)
 
     def max_attempts(self, queue: str) -> int:

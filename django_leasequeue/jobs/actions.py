@@ -82,10 +82,10 @@ CANCEL = Action(
     },
 )
 RETRY = Action(
-    gettext_noop("Run again"),
+    gettext_noop("Retry"),
     "retry",
     {
-        "retried": ResultMessages("Requeued", "Requeued."),
+        "retried": ResultMessages("Retried", "Requeued."),
         "conflicts": ResultMessages(
             "another job now holds their dedup id or that of a predecessor"
         ),
@@ -147,9 +147,7 @@ RELEASE = Action(
     gettext_noop("Release"),
     "force_release",
     {
-        "released": ResultMessages(
-            "Released from their workers and requeued", "Released from its worker."
-        ),
+        "released": ResultMessages("Released", "Released from its worker."),
         "cancelled": ResultMessages(
             "Cancelled", "Released from its worker and cancelled."
         ),

@@ -258,7 +258,7 @@ def explain_finished_job(diagnostics: JobDiagnostics) -> list[Cause]:
     if failure := events.get_predecessor_failure(job.events):
         sentence = describe_predecessor_failure(failure)
         if failure["status"] == Status.FAILED:
-            sentence += " " + _("Resume the workflow to run both again.")
+            sentence += " " + _("Resume the workflow to retry both.")
         return [Cause(CauseKind.CANCELLED, sentence, data | failure)]
     if reason is not None:
         data["reason"] = reason
@@ -430,7 +430,7 @@ def _explain_superseded_job(job: Job) -> list[Cause]:
         return []
     sentence = _(
         "Job %(job)s has superseded it. The current run continues, but the job will be cancelled "
-        "instead of being retried or requeued."
+        "instead of becoming pending again."
     )
     data = {"job": job.superseded_by}
     return [Cause(CauseKind.SUPERSEDED, Sentence(sentence, data), data)]

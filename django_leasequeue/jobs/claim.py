@@ -2,7 +2,7 @@
 
 A claim has three steps:
 
-1. From time to time, requeue the jobs whose lease has ended and cancel the jobs that
+1. From time to time, recover the jobs whose lease has ended and cancel the jobs that
    didn't start in time (recovery.py).
 2. Find out, without locking, which lanes have due jobs. A lane is the jobs of one queue
    and priority.

@@ -316,7 +316,7 @@ def dispatch_with_dedup(
 ) -> list[JobAndOutcome]:
     """Dispatch jobs that have dedup ids, and return (job, outcome) for each.
 
-    The dispatch is rolled back and tried again if:
+    The dispatch is rolled back and retried if:
 
     - A concurrent dispatch inserts a job with one of the dedup ids first.
     - An existing job with one of the dedup ids changes before it can be locked.

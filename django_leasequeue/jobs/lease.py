@@ -328,7 +328,7 @@ class ReleaseResult(NamedTuple):
 def force_release(
     selection: JobSelection, claims: Mapping[int, int] | None = None
 ) -> ReleaseResult:
-    """Take the selected running jobs from their workers, even if their leases are still valid.
+    """Release the selected running jobs from their workers, even if their leases are still valid.
 
     Locked rows are skipped, so this and a worker that is storing a job's outcome never
     wait for each other. A job that was asked to run again, by a dispatch with

@@ -1,4 +1,4 @@
-"""Before a claim, requeue jobs whose worker was lost and cancel jobs that didn't start in time."""
+"""Before a claim, recover jobs whose worker was lost and cancel jobs that didn't start in time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def process_overdue_jobs(
     selection: QueueSelection,
     memory: db.ClaimMemory | None = None,
 ) -> bool:
-    """Requeue running jobs whose lease ran out, and cancel pending jobs past their `expires_at`.
+    """Recover running jobs whose lease ran out, and cancel pending jobs past their `expires_at`.
 
     Return True if there wasn't enough time to cancel them all. If there is nothing to
     do, this takes a single query.

@@ -151,7 +151,7 @@ def _explain_outdated_dependency_failure(diagnostics: JobDiagnostics) -> list[Ca
     if status == REMOVED_STATUS or progress.group_with_deleted_jobs is not None:
         advice = _("It can't be resumed, since a job that it follows was removed.")
     elif obstacle is None:
-        advice = _("Resume the workflow to run this job and its followers.")
+        advice = _("Resume the workflow to retry this job and its followers.")
     elif status == Status.FAILED:
         advice = _(
             "It follows job %(obstacle)s, which has failed: resume the workflow."

@@ -112,7 +112,7 @@ ACTION_SUBCOMMANDS = {
     "retry": ActionSubcommand(
         actions.RETRY,
         [Status.FAILED.value],
-        "Run finished jobs again now, with their attempts reset. Without ids, filters select "
+        "Retry finished jobs now, with their attempts reset. Without ids, filters select "
         "failed jobs; add --status for others.",
     ),
     "cancel": ActionSubcommand(

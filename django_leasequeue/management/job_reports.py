@@ -116,7 +116,8 @@ def list_jobs(context: CommandContext) -> str | None:
     limit = context.arguments["limit"]
     fetched = _fetch_jobs(context, limit + 1)
     jobs = fetched[:limit]
-    truncation_notice = f"Only the newest {limit} jobs are listed (--limit)."
+    subject = "job is" if limit == 1 else f"{limit} jobs are"
+    truncation_notice = f"Only the newest {subject} listed (--limit)."
     paused = _get_paused_queues(context, jobs)
     if context.wants_json:
         ids = [job.pk for job in jobs if job.status in (Status.FAILED, Status.PENDING)]

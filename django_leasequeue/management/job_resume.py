@@ -36,7 +36,7 @@ from django_leasequeue.workflows.resume_plan import (
 from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
 HELP = (
-    "Resume the workflows of the given jobs: run their failed jobs again, with all followers "
+    "Resume the workflows of the given jobs: retry their failed jobs, with all followers "
     "that were cancelled for them, and nothing that has succeeded. --group selects the whole "
     "group; other filters select failed jobs."
 )
@@ -52,7 +52,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--dry-run",
         action="store_true",
-        help="Only list the jobs that would run again.",
+        help="Only list the jobs that would be retried.",
     )
     add_common_arguments(parser)
 
@@ -132,7 +132,7 @@ def _select_jobs(context: CommandContext) -> QuerySet[Job]:
 
 
 def _print_plan(context: CommandContext, plan: ResumePlan) -> None:
-    """Print the jobs that would run again, with one line per task, queue and status."""
+    """Print the jobs that would be retried, with one line per task, queue and status."""
     for kind, ids in list_jobs_by_kind(context.jobs, plan.to_retry).items():
         context.stdout.write_text(
             f"{plural(len(ids), f'{kind.status} job')} of {kind.task} in queue "
@@ -153,4 +153,4 @@ def _ask_for_confirmation(
     require_terminal(context)
     print_selected_causes(context, workflow.selected_ids)
     _print_plan(context, plan)
-    return ask_yes_or_no(context, f"Run {plural(len(plan.to_retry), 'job')} again?")
+    return ask_yes_or_no(context, f"Retry {plural(len(plan.to_retry), 'job')}?")

@@ -408,7 +408,7 @@ class Job(models.Model):
 
     @alters_data
     def retry(self) -> None:
-        """Run the finished job again, with its attempts reset. See `JobQuerySet.retry`.
+        """Manually retry the finished job, with its attempts reset. See `JobQuerySet.retry`.
 
         Raises RetryRefused, with the reason, if the job can't be retried. Refreshes the
         instance, unless a worker has already run and removed the job.

@@ -233,7 +233,7 @@ def task(
     - `name`: the name stored in each job, by default the function's dotted path.
     - `aliases`: the task's former names.
     - `queue`, `priority` (-100 to 100, larger first), `max_attempts` (including the first run),
-      `max_recoveries` (lost workers), `backoff`: defaults for its jobs.
+      `max_recoveries` (crashes while a job ran alone), `backoff`: defaults for its jobs.
     - `atomic`: commit the task's writes and its success together.
     - `takes_context`: pass the run's context as the first argument.
     - `dedup`: an id, a Dedup, or a callable that takes the task's arguments and returns either.

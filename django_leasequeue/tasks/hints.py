@@ -76,7 +76,7 @@ _EQUIVALENT_OPTIONS = _by_name(
         "acks_late acks_on_failure acks_on_failure_or_timeout reject_on_worker_lost "
         "retry_on_worker_lost": (
             "max_recoveries",
-            "A job whose worker dies runs again unless this is 0.",
+            "A job whose worker dies is recovered unless this is 0.",
         ),
         "acks_on_timeout": ("on_timeout", ""),
         "ack_failure": ("max_attempts", "By default, a failed job is not retried."),

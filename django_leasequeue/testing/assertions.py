@@ -22,6 +22,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker, postpone_eager_jobs
 from django_leasequeue.validation import as_name_tuple, check_boolean, check_integer
+from django_leasequeue.worker.log import describe_outcome_label
 
 
 class CapturedJobs(list[Job]):
@@ -194,9 +195,10 @@ def assert_idempotent(
         )
     job = Job.objects.using(alias).get(pk=pk)
     if worker.runs[-1].word != "succeeded":
+        outcome = describe_outcome_label(worker.runs[-1].word)
         get_result_or_raise(job)
         raise AssertionError(
-            f"{options.name} does not succeed the second time: {worker.runs[-1].word}."
+            f"{options.name} does not succeed the second time: {outcome}."
         )
     # An atomic task's first run is rolled back, so check that it left no changes behind.
     expected_state, actual_state = (

@@ -66,7 +66,7 @@ def simulate_crash(*, after: str = AFTER_TASK, task: Any = None, times: int = 1)
     - `task`: crash only in runs of this task.
     - `times`: how many runs to crash, starting with the first.
 
-    The job then runs again, as after a real crash. Committed writes and recorded steps are
+    The job is then recovered, as after a real crash. Committed writes and recorded steps are
     kept. The test fails at the end of the block if the crash did not happen.
     """
     return _activate_fault(Fault(CRASH, after, task, times))

@@ -72,7 +72,7 @@ class Ran(NamedTuple):
     """A run that run_jobs() executed. `job` is the job's row afterwards, or None if deleted.
 
     `word` is the outcome: "succeeded", "failed", "to be retried", "snoozed",
-    "cancelled", "given back", "lost" (the lease was lost), or "crashed" (the worker
+    "cancelled", "given back" (released), "lost" (the lease was lost), or "crashed" (the worker
     crashed).
     """
 

@@ -22,6 +22,7 @@ from django_leasequeue.worker import output
 from django_leasequeue.worker.log import (
     FAILED,
     OUTCOME_LABELS,
+    describe_outcome_label,
     escape_for_terminal,
     is_terminal,
     logger,
@@ -194,7 +195,9 @@ def create_progress_display(
 def format_outcome_counts(counts: Counter[str]) -> str:
     """Format the counts as "3 succeeded, 1 failed", in the order of `log.OUTCOME_LABELS`."""
     return ", ".join(
-        f"{counts[label]} {label}" for label in OUTCOME_LABELS if counts[label]
+        f"{counts[label]} {describe_outcome_label(label)}"
+        for label in OUTCOME_LABELS
+        if counts[label]
     )
 
 

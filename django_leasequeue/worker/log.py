@@ -33,8 +33,8 @@ from django_leasequeue.tasks.tracebacks import (
     safe_str,
 )
 
-# Outcome labels, which are used in log messages and to count runs. run_job() returns
-# them too, so their values must not change.
+# Outcome labels, which are used in log fields and to count runs. run_job() returns
+# them too, so their values must not change. Messages use describe_outcome_label().
 SUCCEEDED = "succeeded"
 FAILED = "failed"
 RETRIED = "to be retried"
@@ -252,6 +252,11 @@ def get_outcome_label(outcome: Outcome) -> str:
     return _LABEL_BY_OUTCOME_TYPE[type(outcome)]
 
 
+def describe_outcome_label(label: str) -> str:
+    """Return the wording of an outcome label in messages."""
+    return "released" if label == RELEASED else label
+
+
 def log_job_start(job: ClaimedJob) -> None:
     """Log that a job's task is about to be called."""
     if not logger.isEnabledFor(logging.INFO):
@@ -312,7 +317,7 @@ def log_outcome(
         partial(logger.log, level),
         job,
         " %s after %.3f s%s",
-        "is to be retried" if label == RETRIED else label,
+        "is to be retried" if label == RETRIED else describe_outcome_label(label),
         seconds,
         details,
         error=exception,
@@ -332,7 +337,8 @@ def log_discarded_outcome(
         ': this run ended as "%s", but its outcome is discarded, since %s. %s ran it; the '
         "row is left as %s wrote it."
     )
-    args = get_outcome_label(outcome), why, job.worker, holder or "nobody"
+    description = describe_outcome_label(get_outcome_label(outcome))
+    args = description, why, job.worker, holder or "nobody"
     log_job_message(logger.warning, job, text, *args, outcome=LOST, holder=holder)
 
 
@@ -342,7 +348,8 @@ def log_outcome_stored_without_details(
     """Log an outcome that was stored without its details, which the database rejected."""
     label = get_outcome_label(outcome)
     text = " %s, but the database rejected the details: %s. The outcome was stored without them."
-    log_job_message(logger.warning, job, text, label, error, error=error, outcome=label)
+    args = describe_outcome_label(label), error
+    log_job_message(logger.warning, job, text, *args, error=error, outcome=label)
 
 
 def log_rejected_outcome(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
@@ -350,9 +357,9 @@ def log_rejected_outcome(job: ClaimedJob, outcome: Outcome, error: Exception) ->
     label = get_outcome_label(outcome)
     text = (
         " %s, but the database rejected the update of its row: %s: %s. The update is retried "
-        "until the lease expires; then the job runs again."
+        "until the lease expires; then the job is recovered."
     )
-    args = label, type(error).__name__, str(error).strip()
+    args = describe_outcome_label(label), type(error).__name__, str(error).strip()
     log_job_message(logger.error, job, text, *args, outcome=label)
 
 

@@ -1,5 +1,5 @@
 """Jobs that wait for other jobs: the dispatch options `after` and `after_group`, and chain().
 
 A follower is a job that was dispatched with `after`. The jobs that it waits for are its
-predecessors. A group is a label that several jobs share. See docs/jobs.md.
+predecessors. A group is a label that several jobs share. See docs/workflows.md.
 """

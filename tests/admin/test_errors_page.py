@@ -77,7 +77,7 @@ def test_retry_these_and_cancel_these(admin_client):
     create_near_misses()
     failed, changed, waiting = create_failed(), create_failed(), create_waiting()
     url, html = press(admin_client, failed, "Retry these")
-    assert "Run again: 2 jobs" in html
+    assert "Retry: 2 jobs" in html
     Job.objects.filter(pk=changed.pk).update(errors=[DECLINED], claims=2)
     confirm_action(admin_client, html, url)
     url, html = press(admin_client, waiting, "Cancel these")

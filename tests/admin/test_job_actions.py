@@ -83,7 +83,7 @@ def test_retry_lists_followers_that_stay_cancelled(admin_client):
     second = Job.objects.dispatch("tests.tasks.add", [1, 2], after=first).job
     third = Job.objects.dispatch("tests.tasks.add", [1, 2], after=second).job
     Job.objects.start_after_groups()
-    assert f"again too: {second.pk}, {third.pk}." in perform_action(
+    assert f"retry them too: {second.pk}, {third.pk}." in perform_action(
         admin_client, "retry", first
     )
     assert f"did not succeed: {third.pk}." in perform_action(
@@ -107,9 +107,9 @@ def test_retry(admin_client):
         ["Failed", "2"],
         ["Cancelled", "1"],
     ]
-    assert 'value="Run again: 4 jobs"' in html
+    assert 'value="Retry: 4 jobs"' in html
     html = confirm_action(admin_client, html)
-    assert "3 jobs will run again." in html
+    assert "3 jobs will be retried." in html
     assert f"a predecessor: {late.pk} (job {newer.pk} has it)." in html
     both = f"{jobs['pending'].pk}, {jobs['leased'].pk}"
     assert (
@@ -268,7 +268,7 @@ def test_retry_submitted_twice_retries_once(admin_client):
     """Two confirmation forms opened for the same job start only one new round."""
     job = JobFactory(failed=True)
     forms = [request_action(admin_client, "retry", job) for _ in range(2)]
-    assert "1 job will run again." in confirm_action(admin_client, forms[0])
+    assert "1 job will be retried." in confirm_action(admin_client, forms[0])
     assert "since it is pending or running" in confirm_action(admin_client, forms[1])
     assert Job.objects.get().round == job.round + 1
     assert len(log_entries()) == 1
@@ -336,7 +336,9 @@ def test_job_page_action_buttons(admin_client, django_capture_on_commit_callback
             "pending": "1 job was cancelled.",
             "leased": "1 running job was asked",
         }
-        assert messages.get(state, "1 job will run again.") in response.content.decode()
+        assert (
+            messages.get(state, "1 job will be retried.") in response.content.decode()
+        )
     assert len(log_entries()) == 5
 
 

@@ -60,7 +60,7 @@ def test_confirm_and_resume(admin_client, broken, source):
     assert 'value="Resume: 3 jobs"' in html
     [late] = dispatch(spec(after=broken[1]))
     Job.objects.start_after_groups()
-    assert "3 jobs will run again." in confirm(admin_client, url, html)
+    assert "3 jobs will be retried." in confirm(admin_client, url, html)
     assert states(*broken) == ["succeeded", "pending", "waiting", "waiting"]
     assert states(late) == ["cancelled"]
     assert log_entries() == [
@@ -79,7 +79,7 @@ def test_button_below_a_picture_resumes_every_branch(admin_client):
     url = page.context["resume_url"]
     html = admin_client.get(url).text
     assert listed_ids(html) == pks(*failed)
-    assert "2 jobs will run again." in confirm(admin_client, url, html)
+    assert "2 jobs will be retried." in confirm(admin_client, url, html)
 
 
 def test_followers_cancelled_while_the_page_is_open_are_resumed(admin_client):
@@ -88,7 +88,7 @@ def test_followers_cancelled_while_the_page_is_open_are_resumed(admin_client):
     html = admin_client.get(resume_url(a)).text
     assert "pending followers are included" in html
     Job.objects.start_after_groups()
-    assert "2 jobs will run again." in confirm(admin_client, resume_url(a), html)
+    assert "2 jobs will be retried." in confirm(admin_client, resume_url(a), html)
     assert "nothing to resume" in confirm(admin_client, resume_url(a), html)
     assert states(a, b) == ["pending", "waiting"]
 
@@ -171,7 +171,7 @@ def test_retry_confirmation_offers_to_resume(admin_client, broken, select_across
     html = confirm(admin_client, url, html.partition("Resume workflow instead")[0])
     expected = pks(*broken[1:], *([other] if select_across == "1" else []))
     assert listed_ids(html) == expected
-    assert f"{len(expected)} jobs will run again" in confirm(admin_client, url, html)
+    assert f"{len(expected)} jobs will be retried" in confirm(admin_client, url, html)
 
 
 def test_only_a_retry_that_leaves_followers_cancelled_warns(admin_client, broken):

@@ -44,7 +44,7 @@ def test_release(admin_client):
     )
     assert row(stopped)["status"] == "running"
     html = confirm_action(admin_client, html)
-    assert "1 job was released from its worker and requeued." in html
+    assert "1 job was released from its worker." in html
     assert "1 job was released from its worker and cancelled, as requested" in html
     assert "4 jobs were not changed, since they were not running: " in html
     assert job_statuses() == [
@@ -108,7 +108,7 @@ def test_release_skips_run_started_after_page_was_shown(admin_client):
     assert claimed.id == job.pk
     result_html = confirm_action(admin_client, html)
     assert f"since a worker has claimed it again: {job.pk}." in result_html
-    assert "1 job was released from its worker and requeued." in result_html
+    assert "1 job was released from its worker." in result_html
     response = admin_client.post(
         f"{JOBS}{job.pk}/release/", hidden_fields(form), follow=True
     )
@@ -135,7 +135,7 @@ def test_release_and_delete_from_job_page(admin_client):
     response = admin_client.post(f"{JOBS}{kept.pk}/remove/", follow=True)
     assert response.redirect_chain == [(f"{JOBS}{kept.pk}/change/", 302)]
     response = admin_client.post(f"{JOBS}{running.pk}/release/", follow=True)
-    assert "and requeued." in response.content.decode()
+    assert "was released from its worker." in response.content.decode()
     assert set(Job.objects.all()) == {running, kept}
 
 
@@ -148,7 +148,9 @@ def test_unrunnable_job_can_be_deleted(admin_client):
         assert f"{job.pk}/remove/" in get_job_page(admin_client, job)
         assert "1 job was deleted." in perform_action(admin_client, "remove", job)
     running = JobFactory(task="gone.task", leased=True)
-    assert "and requeued." in perform_action(admin_client, "release", running)
+    assert "was released from its worker." in perform_action(
+        admin_client, "release", running
+    )
 
 
 @pytest.mark.parametrize(

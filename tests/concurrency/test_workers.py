@@ -65,9 +65,7 @@ def run_all(worker_process, tmp_path, jobs, processes, threads):
         lines = process.output.splitlines()
         assert lines[0] == f"Draining: {jobs} jobs are due."
         # On a busy machine, a stalled child process may release jobs that it claimed ahead.
-        assert re.fullmatch(
-            rf"Drained: {jobs} succeeded(, \d+ given back)?\.", lines[-1]
-        )
+        assert re.fullmatch(rf"Drained: {jobs} succeeded(, \d+ released)?\.", lines[-1])
         assert all(line.startswith("So far: ") for line in lines[1:-1]), lines
         return closed_gate.runs(), held
 

@@ -49,7 +49,8 @@ def test_killed_childs_job_runs_again_and_other_child_is_unaffected(
     eventually(lambda: Job.objects.filter(status=Status.SUCCEEDED).count() == 2)
     stop(process)
     assert row(sibling)["claims"] == 1
-    assert "was lost: killed by SIGKILL" in process.output
+    assert "was lost: killed by SIGKILL. Its jobs are recovered" in process.output
+    assert f"Recovered: job {killed.id} (killed by SIGKILL)." in process.output
 
 
 @pytest.mark.slow

@@ -303,7 +303,7 @@ def test_other_jobs_of_killed_child_run_again_without_using_an_attempt(
     announcement.release()
     wait_until_succeeded(siblings[0])
     assert row(siblings[0])["attempts"] == 1
-    assert f"Released, to be run again: jobs {siblings[0].id}" in process.output
+    assert f"Released: jobs {siblings[0].id}" in process.output
     assert (
         "another job in the same process did not stop at its timeout"
     ) in process.output

@@ -256,8 +256,8 @@ def test_release_that_cancels_is_not_logged_as_rerun(asked, caplog):
     keeper.start()
     assert keeper.close(DEADLINE)
     assert logged_warnings(caplog) == [
-        f"Released, to be run again: job {kept.id} (the worker is stopping).",
-        f"Cancelled instead of being run again: job {ended.id} (the worker is stopping).",
+        f"Released: job {kept.id} (the worker is stopping).",
+        f"Cancelled instead of being released: job {ended.id} (the worker is stopping).",
     ]
 
 

@@ -104,7 +104,7 @@ def test_first_failure_cancels_follower(two_predecessors):
     settle_and_unblock(first, FAILED)
     sentence = f"Cancelled because job {first.id}, which it follows, has failed."
     assert str(job.timeline()[-1]) == sentence
-    assert str(job.why()[0]) == f"{sentence} Resume the workflow to run both again."
+    assert str(job.why()[0]) == f"{sentence} Resume the workflow to retry both."
     with pytest.raises(JobWasCancelled, match=f"job {first.id}, which has failed"):
         job.wait(0)
 

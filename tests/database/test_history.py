@@ -340,7 +340,7 @@ def test_manual_retry():
         job.retry()
     assert (
         event_description(job, Kind.RETRIED)
-        == "Requeued by ann for a new round of attempts."
+        == "Manually retried by ann, for a new round of attempts."
     )
 
 

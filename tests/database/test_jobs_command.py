@@ -207,6 +207,7 @@ def test_list_reports_truncation(jobs):
     assert jobs("list", "--limit=2").lines[-1] == (
         "Only the newest 2 jobs are listed (--limit)."
     )
+    assert "Only the newest job is listed" in jobs("list", "--limit=1").out
     assert "more" not in jobs("list", "--limit=3").out
 
 
@@ -394,7 +395,7 @@ def test_retry_reports_each_outcome(jobs):
     output = jobs("retry", *ids(chosen), 999_999, "--yes")
     assert output.code == 1
     assert output.lines == [
-        "Requeued: 1 job.",
+        "Retried: 1 job.",
         f"Not changed, another job now holds their dedup id or that of a predecessor: {lost.pk}.",
         f"Not changed, they are pending or running: {waiting.pk}, {running.pk}.",
         "Not changed, they do not exist or do not match the filters: 999999.",
@@ -528,7 +529,7 @@ def test_release_reports_each_outcome(jobs):
     output = jobs("release", "--queue=default", "--yes")
     assert (output.code, output.lines) == (
         0,
-        ["Released from their workers and requeued: 2 jobs.", "Cancelled: 1 job."],
+        ["Released: 2 jobs.", "Cancelled: 1 job."],
     )
     assert row(running[0])["status"] == Status.PENDING
     assert row(stopped)["status"] == Status.CANCELLED
@@ -588,13 +589,13 @@ def test_filters_select_only_applicable_jobs(jobs):
     """No finished job is cancelled, and no successful job is retried by accident."""
     failed, fine = JobFactory(failed=True), JobFactory(succeeded=True)
     waiting = JobFactory()
-    assert jobs("retry", "--queue=default", "--yes").lines == ["Requeued: 1 job."]
+    assert jobs("retry", "--queue=default", "--yes").lines == ["Retried: 1 job."]
     assert row(failed)["status"] == Status.PENDING
     assert row(fine)["status"] == Status.SUCCEEDED
     output = jobs("cancel", "--task=tests.tasks.add", "--yes")
     assert (output.code, output.lines) == (0, ["Cancelled: 2 jobs."])
     output = jobs("retry", "--status=succeeded", "--status=cancelled", "--yes")
-    assert output.lines == ["Requeued: 3 jobs."]
+    assert output.lines == ["Retried: 3 jobs."]
     assert row(waiting)["status"] == Status.PENDING
 
 

@@ -136,7 +136,8 @@ def test_each_outcome_is_stored_logged_and_counted(
     assert settling.wait_for_label(run) == label
     assert row(run.job)["status"] == status
     [record] = caplog.records
-    assert label in record.getMessage()
+    wording = "released" if isinstance(outcome, Released) else label
+    assert f" {wording} after " in record.getMessage()
     assert (record.job_id, record.outcome) == (run.job.id, label)
     assert (record.task, record.queue, record.worker) == (
         "tests.tasks.add",

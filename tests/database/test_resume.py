@@ -165,7 +165,7 @@ def test_command_lists_jobs_and_changes_only_those(broken, answer):
     late = []
 
     def confirm(question):
-        assert question == "Run 3 jobs again? [y/N] "
+        assert question == "Retry 3 jobs? [y/N] "
         late.extend(dispatch(spec(after=failed)))
         Job.objects.start_after_groups()
         return "y"

@@ -139,7 +139,7 @@ def test_command_lists_followers_that_stay_cancelled(stopped_chain):
     assert f"did not succeed: {c}." in run_jobs_command("retry", c, "--yes")
     answer = json.loads(run_jobs_command("retry", b, "--yes", "--json"))
     assert (answer["left_cancelled"], answer["cancelled_again"]) == ([c], [])
-    assert run_jobs_command("retry", c, "--yes") == "Requeued: 1 job."
+    assert run_jobs_command("retry", c, "--yes") == "Retried: 1 job."
 
 
 def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
@@ -151,12 +151,12 @@ def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
 def test_why_does_not_blame_predecessor_that_later_succeeded(stopped_chain):
     a, b, c = stopped_chain
     assert str(c.why()[0]).endswith(
-        f"job {a.pk}, which it follows, has failed. Resume the workflow to run both again."
+        f"job {a.pk}, which it follows, has failed. Resume the workflow to retry both."
     )
     a.retry()
     succeed(a)
     assert str(b.why()[0]).endswith(
-        "Resume the workflow to run this job and its followers."
+        "Resume the workflow to retry this job and its followers."
     )
     [cause] = c.why()
     assert f"It follows job {b.pk}, which is cancelled" in str(cause)

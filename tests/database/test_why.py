@@ -197,7 +197,7 @@ def test_running_with_a_time_limit(settings, task, job_timeout, seconds):
 def test_running_and_superseded(state):
     cause = causes(JobFactory(**{state: True}, superseded_by=7))[1]
     assert (cause.kind, cause.data) == (CauseKind.SUPERSEDED, {"job": 7})
-    assert "cancelled instead of being retried" in str(cause)
+    assert "cancelled instead of becoming pending" in str(cause)
 
 
 def test_job_delayed_in_a_new_round_is_not_reported_as_retry():

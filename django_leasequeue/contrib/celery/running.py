@@ -90,7 +90,7 @@ def run_job(
 
 
 def may_run_again(task: Any) -> bool:
-    """Return whether a job of this Celery task runs again after a crash."""
+    """Return whether a job of this Celery task is recovered after a crash."""
     return task.acks_late or chords.is_unlock_task(task)
 
 

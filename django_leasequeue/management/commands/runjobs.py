@@ -317,7 +317,8 @@ class Command(StrictOptionsCommand):
         self._force_exit_if_busy(still_running, 0 if succeeded else 1)
         if not succeeded:
             raise CommandError(
-                f"Job {options.job}: {worker.outcome_label}.", returncode=1
+                f"Job {options.job}: {log.describe_outcome_label(worker.outcome_label)}.",
+                returncode=1,
             )
 
     def _force_exit_if_busy(self, still_running: int, exit_code: int) -> None:

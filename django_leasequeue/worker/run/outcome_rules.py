@@ -257,7 +257,7 @@ def get_outage_retry_outcome(
 
 
 def get_max_recoveries(job: ClaimedJob, task: TaskOptions) -> int:
-    """Return how many times the job may run again after a lost worker or an outage."""
+    """Return the job's limit on crashes while it runs alone, and on outages in a row."""
     task_limit = task.max_recoveries
     return conf.max_recoveries(job.queue) if task_limit is None else task_limit
 

@@ -360,12 +360,10 @@ class LeaseKeeper:
                 self._listener.on_killed_run_stored(orphans.child, killed)
 
     def _report_released_jobs(self, orphans: OrphanedJobs) -> None:
+        verb = "recovered" if orphans.has_child_crashed else "released"
         for action, ids in (
-            (
-                "Released, to be run again",
-                orphans.released_job_ids - orphans.cancelled_job_ids,
-            ),
-            ("Cancelled instead of being run again", orphans.cancelled_job_ids),
+            (verb.capitalize(), orphans.released_job_ids - orphans.cancelled_job_ids),
+            (f"Cancelled instead of being {verb}", orphans.cancelled_job_ids),
         ):
             if ids:
                 logger.warning(
@@ -379,6 +377,6 @@ class LeaseKeeper:
         if not orphans.are_all_released:
             logger.error(
                 "Could not release the jobs of a process that has exited; another worker will "
-                "run them when their leases expire."
+                "recover them when their leases expire."
             )
         self._listener.on_child_jobs_released(orphans.child, orphans.released_job_ids)

@@ -104,6 +104,11 @@ class OrphanedJobs:
         return clock.now() >= self._leases_expire_at
 
     @property
+    def has_child_crashed(self) -> bool:
+        """Whether the child died, rather than being stopped or killed by the supervisor."""
+        return self.crash_reason is not None and self._stalled_jobs is None
+
+    @property
     def release_reason(self) -> str:
         """The reason for releasing the jobs, for the log."""
         if self._was_killed_for_timeout:

@@ -404,7 +404,7 @@ class Supervisor:
                 else slot.record_crash(child, child.has_started_any_job)
             )
             logger.error(
-                "Child %s was lost: %s%s. Its jobs are released%s.",
+                "Child %s was lost: %s%s. Its jobs are recovered%s.",
                 child.slot_number,
                 crash_reason,
                 "" if child.worker_name else _STARTUP_CRASH_LOG_SUFFIX,

@@ -63,9 +63,9 @@ def main():
         url = re.findall(rf"/{model}/[^/\"?]+/change/", fetch_page(f"/{model}/"))[0]
         fetch_page(url)
     run_action("run", job, "1 job is due now.")
-    run_action("release", running_job, "and requeued.")
+    run_action("release", running_job, "was released from its worker.")
     run_action("cancel", job, "1 job was cancelled.")
-    run_action("retry", failed_job, "will run again.")
+    run_action("retry", failed_job, "will be retried.")
     run_action("remove", failed_job, "1 job was deleted.")
     for action in ("cancel", "retry", "remove"):
         html = fetch_page(f"/job/{running_job.pk}/{action}/")

@@ -118,14 +118,14 @@ class Command(BaseCommand):
                 stocktake.refresh_from_db()
                 return stocktake.pid != killed_pid
 
-            running.wait_for(taken_over, "the job is taken up again")
+            running.wait_for(taken_over, "the job is recovered")
             seconds = time.monotonic() - killed_at
             stocktake.blocked_after = None
             stocktake.save(update_fields=["blocked_after"])
             running.wait_for(lambda: is_finished(job), "the job is finished")
             self.write_line(
-                f"Process {stocktake.pid} took it up {seconds:.1f} s later and counted the "
-                "rest."
+                f"Process {stocktake.pid} claimed the recovered job {seconds:.1f} s later "
+                "and counted the rest."
             )
             running.stop()
 
