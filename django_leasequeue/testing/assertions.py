@@ -195,10 +195,10 @@ def assert_idempotent(
         )
     job = Job.objects.using(alias).get(pk=pk)
     if worker.runs[-1].word != "succeeded":
-        outcome = describe_outcome_label(worker.runs[-1].word)
+        description = describe_outcome_label(worker.runs[-1].word)
         get_result_or_raise(job)
         raise AssertionError(
-            f"{options.name} does not succeed the second time: {outcome}."
+            f"{options.name} does not succeed the second time: {description}."
         )
     # An atomic task's first run is rolled back, so check that it left no changes behind.
     expected_state, actual_state = (
