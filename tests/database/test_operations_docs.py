@@ -16,7 +16,6 @@ from django_leasequeue import every
 from django_leasequeue.conf import conf
 from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
 from tests import tasks
 from tests.support import documents
@@ -24,7 +23,6 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
-[REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
 URLS, SENTRY, JSON_LOG, JOB_LOG, TRACING = documents.blocks("python", MONITORING_PAGE)
 
@@ -48,23 +46,6 @@ def test_restored_backup_snippet_cancels_jobs_and_pauses_schedules():
     exec(code, {})
     assert [job.status for job in Job.objects.all()] == ["cancelled"] * 3
     assert Schedule.objects.get().paused_at is not None
-
-
-def test_redact_example(settings):
-    with mock.patch.dict(registry._tasks_by_name):
-        module = ModuleType("shop.tasks")
-        exec(REDACT, vars(module))
-        rules = [
-            getattr(module, name).options.redaction for name in ("connect", "charge")
-        ]
-    values = {"args": [7, "secret"], "result": "session"}
-    assert rules[0].redact_columns(values) == {
-        "args": [7, "[hidden]"],
-        "result": "[hidden]",
-    }
-    assert rules[1].redact_columns({"args": ["4111-1111", 7]}) == {"args": ["…1111", 7]}
-    cleaned = rules[1].get_message_redactor(["4111-1111", 7], {})
-    assert cleaned("4111-1111 was refused") == "[hidden] was refused"
 
 
 def test_sentry_example(monkeypatch):

@@ -1,19 +1,15 @@
-"""Tests that the Python examples in docs/databases.md and docs/scaling.md behave as documented."""
-
-from contextlib import closing
+"""Tests that the Python examples in docs/scaling.md behave as documented."""
 
 import pytest
 from django.contrib.auth.models import User
 from django.db import router, transaction
-from django.db.utils import ConnectionHandler
 
 from django_leasequeue.models import Job
 from tests import tasks
+from tests.manual.shop import append_to_module
 from tests.support import documents
 from tests.support.processes import ROOT
 
-DOC_TEXT = (ROOT / "docs/databases.md").read_text()
-SQLITE, POOL, PREPARED = documents.blocks("python", DOC_TEXT)
 [ROUTER] = [
     block
     for block in documents.blocks("python", (ROOT / "docs/scaling.md").read_text())
@@ -30,22 +26,6 @@ def jobs_router(settings):
     namespace = {}
     exec(ROUTER.replace('"jobs"', '"other"'), namespace)
     settings.DATABASE_ROUTERS = [namespace["JobsRouter"]()]
-
-
-def test_sqlite_options(tmp_path):
-    entry = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db"}
-    exec(SQLITE, {"DATABASES": {"default": entry}})
-    connection = ConnectionHandler({"default": entry})["default"]
-    with closing(connection), connection.cursor() as cursor:
-        assert cursor.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-        assert connection.transaction_mode == "IMMEDIATE"
-
-
-def test_pool_size_covers_thread_count():
-    namespace = {"DATABASES": {"default": {}}}
-    exec(POOL, namespace)
-    pool = namespace["DATABASES"]["default"]["OPTIONS"]["pool"]
-    assert pool["max_size"] >= namespace["LEASEQUEUE"]["THREADS"]
 
 
 def test_router_creates_job_tables_in_one_database(jobs_router):
@@ -82,8 +62,9 @@ def test_dispatch_on_commit(jobs_router):
     assert job.args == [User.objects.get().pk] and job._state.db == "other"
 
 
-def test_options_for_prepared_statements():
-    """test_project_connections.py checks that these options enable prepared statements."""
-    entry = {}
-    exec(PREPARED, {"DATABASES": {"default": entry}})
-    assert entry["OPTIONS"] == {"server_side_binding": True, "prepare_threshold": 5}
+def test_nested_transaction_stores_order_and_job(manual):
+    page = manual("scaling.md")
+    append_to_module("tasks", "from tests.tasks import record_effect as send_receipt")
+    page.run("Multi-primary mode")
+    assert page.shell["Order"].objects.get(pk=42).status == "paid"
+    assert Job.objects.get().dedup_id == "receipt:42"
