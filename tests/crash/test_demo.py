@@ -77,7 +77,10 @@ def test_demo_prints_expected_counts(shop_environment):
     assert result.returncode == 0, result.stdout
     assert parse_counts(result.stdout) == EXPECTED_COUNTS
     assert "SIGKILL" in result.stdout
-    assert "Drained: 121 succeeded, 2 to be retried." in result.stdout
+    # The demo drains again if a retry wasn't due yet.
+    drains = " ".join(re.findall(r"Drained: .*", result.stdout))
+    for outcome, total in [("succeeded", 121), ("to be retried", 2)]:
+        assert sum(map(int, re.findall(rf"(\d+) {outcome}", drains))) == total
     assert "\x1b" not in result.stdout
     # pytest chooses this path, so it may be long.
     folder = str(Path(shop_environment["SHOP_DATABASE"]).parent)
