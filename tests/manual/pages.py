@@ -112,9 +112,8 @@ def matches(shown, printed):
     for placeholder, pattern in VARYING_TEXT.items():
         shown = re.sub(pattern, placeholder, shown)
         printed = re.sub(pattern, placeholder, printed)
-    # An ellipsis on a line of its own may also stand for no lines.
-    shown = re.sub(r"\s*^ *\.\.\.$\s*", "...", shown, flags=re.M)
-    return doctest.OutputChecker().check_output(shown, printed, FLAGS)
+    parts = [re.escape(" ".join(part.split())) for part in shown.split("...")]
+    return bool(re.fullmatch(".*?".join(parts), " ".join(printed.split())))
 
 
 def run_command(line):

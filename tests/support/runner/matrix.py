@@ -202,7 +202,7 @@ PROCESS_TESTS = [
     *_test_paths(
         "crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeout"
     ),
-    *_test_paths("database", "backend_runs", "hooks_docs", "readme", "steps_docs"),
+    *_test_paths("database", "backend_runs"),
 ]
 # The files in tests/database that start the most processes. On SQLite they run as a
 # separate part, because the remaining tests would otherwise finish last.
@@ -226,7 +226,6 @@ MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
 DJANGO_SPECIFIC_TESTS = _test_paths(
     "database",
     "backend_backport",
-    "backend_docs",
     "backend_options",
     "backend_runs",
     "backend_tasks",
@@ -237,7 +236,7 @@ DJANGO_SPECIFIC_TESTS = _test_paths(
     "private_api_querysets",
     "private_api_transactions",
     "runjobs",
-)
+) + _test_paths("manual", "backend")
 # Tests that depend on the Python version: signals, child processes, interrupting a
 # task, the sqlite3 driver, and the first commands in the README.
 PYTHON_SPECIFIC_TESTS = [
