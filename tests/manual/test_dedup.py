@@ -27,8 +27,30 @@ def test_examples_in_order(manual, mailoutbox):
     run_jobs(through=10)
     assert [mail.body for mail in mailoutbox] == ["You paid 9.60."]
     assert indexed_prices(page) == ["4.80"]
-    page.shop.tasks.index_product.dispatch(99)
-    assert [ran.job.status for ran in run_jobs()] == ["succeeded"]
+
+
+def test_deleted_product_leaves_the_index(manual):
+    page = manual("dedup.md")
+    page.run(DEBOUNCE)
+    page.shop.models.Product.objects.get(pk=8).delete()
+    run_jobs(through=10)
+    page.shop.search.remove.assert_called_once_with("TEA-8")
+
+
+def test_superseding_job_waits_after_a_save_during_the_run(manual):
+    page = manual("dedup.md")
+    tasks, receiver, _ = page.blocks(DEBOUNCE)
+    tasks.run()
+    page.run("Always wait for a pause")
+    receiver.run()
+    product = page.shop.models.Product.objects.get(pk=7)
+    page.shop.search.update.side_effect = lambda *args, **kwargs: product.save()
+    product.save()
+    product.save()
+    Job.objects.all().run_now()
+    run_jobs()
+    statuses = Job.objects.order_by("pk").values_list("status", flat=True)
+    assert list(statuses) == ["cancelled", "succeeded", "pending"]
 
 
 def test_each_save_postpones_the_job(manual):
