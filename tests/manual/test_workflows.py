@@ -77,3 +77,18 @@ def test_groups_and_followers(page, mailoutbox):
         run_jobs(raises=False)
     published = Job.objects.of_task(page.shop.tasks.publish_catalog)
     assert [job.result for job in published] == [4, 4, 4]
+
+
+def test_splitting_job_is_outside_its_workflow(manual, settings, tmp_path):
+    page = manual("workflows.md")
+    for block in page.blocks("Import a catalog")[:2]:
+        block.run()
+    page.run("Split the file in a job")
+    settings.MEDIA_ROOT = tmp_path
+    (tmp_path / "tea.csv").write_text("no price\n" * 500 + "TEA-1,Assam,4.20\n")
+    catalog = page.shop.models.Catalog.objects.create(seller_id=1)
+    job, _ = page.shop.tasks.split_catalog.dispatch(catalog.pk, "tea.csv")
+    words = [ran.word for ran in run_jobs(raises=False)]
+    assert words == ["succeeded", "failed", "succeeded"]
+    assert not job.resume().retried
+    assert len(Job.objects.group("import:1").resume().retried) == 3
