@@ -229,10 +229,11 @@ def _set_session_timeouts(connection: Any, **_: Any) -> None:
             # poll interval.
             "idle_session_timeout": _IDLE_TIMEOUT_FACTOR * seconds,
         }
-        if db.set_session_parameters_unless_pooled(
-            connection,
-            {name: f"{int(value * 1000)}ms" for name, value in limits.items()},
-        ):
+        parameters = {name: f"{int(value * 1000)}ms" for name, value in limits.items()}
+        # In a large backlog, the planner overestimates the cost of a poll that reads a few
+        # rows. Compiling that poll would take over a second each time.
+        parameters["jit"] = "off"
+        if db.set_session_parameters_unless_pooled(connection, parameters):
             db.enable_prepared_statements(connection)
 
 

@@ -152,3 +152,13 @@ def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
             pass
     assert started == ["leasequeue-watchdog"] * 2
     assert statement_timeout._active_database_calls == calls
+
+
+def test_worker_statements_are_not_compiled_by_the_jit(monkeypatch):
+    if connection.vendor != "postgresql":
+        pytest.skip("Only PostgreSQL has a JIT compiler")
+    monkeypatch.setenv("PGOPTIONS", "-c jit=on")
+    with StatementTimeout("default"):
+        assert fetch_value("SHOW jit") == "off"
+    statement_timeout.remove_statement_timeout("default")
+    assert fetch_value("SHOW jit") == "on"
