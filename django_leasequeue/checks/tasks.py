@@ -153,7 +153,7 @@ def check_dedup_id_placeholders(task: TaskOptions) -> Iterator[CheckMessage]:
             f"The dedup id {dedup.id!r} of {task.name!r} is taken literally: "
             f"{', '.join(arguments)} in braces is not filled in, so all its jobs get the same "
             "id.",
-            "Make it a function of the task's arguments, such as dedup=lambda "
+            "Make it a function that takes all of the task's arguments, such as dedup=lambda "
             f'{arguments[0]}: f"...:{{{arguments[0]}}}", or give each dispatch its own: '
             'using(dedup=f"...").dispatch(...).',
         )
