@@ -368,7 +368,7 @@ def show_job(context: CommandContext) -> str | None:
         (field.name, _format_value(field, columns[field.name]))
         for field in _get_ordered_fields()
         if field.name not in _OMITTED_FIELDS
-        and columns[field.name] != field.get_default()
+        and (field.name == "status" or columns[field.name] != field.get_default())
         and columns[field.name] is not None
     )
     if any(links.values()):
