@@ -4,7 +4,7 @@ The new job replaces all unfinished older jobs with the same concurrency key:
 
 - A pending job is cancelled in the dispatch's transaction.
 - A running job continues, but is marked (`superseded_by`) so that it is cancelled
-  instead of being retried or requeued. The mark is written after the commit, so that a
+  instead of becoming pending again. The mark is written after the commit, so that a
   slow transaction doesn't keep the worker from renewing the job's lease.
 """
 

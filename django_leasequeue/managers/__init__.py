@@ -265,7 +265,7 @@ class JobQuerySet(WorkerQuerySetMethods):
 
     @queryset_only
     def retry(self) -> RetryResult:
-        """Run the finished jobs in this queryset again, by making them pending and due now.
+        """Retry the finished jobs in this queryset, by making them pending and due now.
 
         Their attempts, steps, results and progress are reset, but their errors are
         kept. A job is skipped if another job now holds its dedup id. If job B depends

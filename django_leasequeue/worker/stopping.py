@@ -187,5 +187,5 @@ def describe_graceful_stop(stop: StopState, running: int, seconds: float) -> str
     second = "Ctrl-C" if stop.reason == "SIGINT" else "signal"
     return (
         f"{jobs} {seconds:g} s to finish. A second {second} stops the worker immediately, and "
-        "unfinished jobs will run again later."
+        "releases the unfinished jobs."
     )
