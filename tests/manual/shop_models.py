@@ -1,5 +1,7 @@
 """The models of the shop in the manual's examples. shop.py loads them as `shop.models`."""
 
+from uuid import uuid4
+
 from django.db import models
 
 
@@ -27,6 +29,7 @@ class Order(models.Model):
     product = models.ForeignKey(Product, models.PROTECT)
     quantity = models.PositiveIntegerField(default=1)
     status = models.CharField(max_length=20, default="placed")
+    payment_key = models.UUIDField(default=uuid4)
     charge_id = models.CharField(max_length=40, blank=True)
     receipt_sent_at = models.DateTimeField(null=True)
 

@@ -43,7 +43,8 @@ def test_tour_tasks_run(manual):
     tasks.book_stock.dispatch(42)
     report = tasks.build_sales_report.dispatch().job
     run_jobs()
-    page.shop.payments.charge.assert_called_once_with(9, idempotency_key="order:42")
+    key = str(page.shop.models.Order.objects.get().payment_key)
+    page.shop.payments.charge.assert_called_once_with(9, idempotency_key=key)
     page.shop.search.update.assert_called_once()
     product = page.shop.models.Product.objects.get(pk=7)
     assert (product.price, product.stock) == (5, 98)
