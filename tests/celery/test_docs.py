@@ -33,6 +33,16 @@ def test_settings_of_the_page_are_those_of_these_tests():
         assert names[name] == getattr(settings, name)
 
 
+def test_sqlite_options_are_those_of_the_databases_page():
+    def get_databases(text):
+        [code] = [c for c in documents.blocks("python", text) if "journal_mode" in c]
+        exec(code, names := {"DATABASES": {"default": {}}})
+        return names["DATABASES"]
+
+    recommended = get_databases((ROOT / "docs/databases.md").read_text())
+    assert get_databases(TEXT) == recommended
+
+
 def test_table_lists_the_changed_defaults():
     values = {
         "1": 1,
