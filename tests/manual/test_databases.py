@@ -35,3 +35,10 @@ def test_options_for_prepared_statements():
     entry = {}
     exec(PREPARED, {"DATABASES": {"default": entry}})
     assert entry["OPTIONS"] == {"server_side_binding": True, "prepare_threshold": 5}
+
+
+@pytest.mark.parametrize("example", [POOL, PREPARED], ids=["pool", "prepared"])
+def test_postgresql_examples_keep_existing_options(example):
+    entry = {"OPTIONS": {"sslmode": "verify-full"}}
+    exec(example, {"DATABASES": {"default": entry}})
+    assert entry["OPTIONS"]["sslmode"] == "verify-full"
