@@ -234,6 +234,31 @@ def test_dead_child_jobs_are_released_and_siblings_keep_theirs(harness):
     assert row(others)["status"] == Status.RUNNING
 
 
+@pytest.mark.parametrize("ending, blamed", [("crash", 2), ("stall", 1), ("stop", 0)])
+def test_only_jobs_blamed_for_a_crash_are_logged_as_recovered(
+    harness, caplog, ending, blamed
+):
+    token = uuid.uuid4()
+    jobs = JobFactory.create_batch(3, leased=True, processing_token=token)
+    harness.hold(*jobs)
+    ids = [job.id for job in jobs]
+    harness.keeper.release_jobs(
+        "child",
+        "killed by SIGKILL" if ending == "crash" else None,
+        started_jobs={(token, pk) for pk in ids[:2]},
+        stalled_jobs={(token, ids[0])} if ending == "stall" else None,
+    )
+    eventually(lambda: harness.events.of_kind("released"))
+    logged = {
+        record.getMessage().partition(":")[0]: record.job_ids
+        for record in caplog.records
+        if hasattr(record, "job_ids")
+    }
+    assert logged.pop("Recovered", []) == ids[:blamed]
+    assert logged == {"Released": ids[blamed:]}
+    assert [job.id for job in jobs if row(job)["recoveries"]] == ids[:blamed]
+
+
 def test_release_on_stop_counts_no_recovery(harness):
     job = JobFactory(leased=True)
     harness.hold(job)

@@ -360,10 +360,12 @@ class LeaseKeeper:
                 self._listener.on_killed_run_stored(orphans.child, killed)
 
     def _report_released_jobs(self, orphans: OrphanedJobs) -> None:
-        verb = "recovered" if orphans.has_child_crashed else "released"
+        crashed, cancelled = orphans.crashed_job_ids, orphans.cancelled_job_ids
         for action, ids in (
-            (verb.capitalize(), orphans.released_job_ids - orphans.cancelled_job_ids),
-            (f"Cancelled instead of being {verb}", orphans.cancelled_job_ids),
+            ("Recovered", crashed - cancelled),
+            ("Released", orphans.released_job_ids - crashed - cancelled),
+            ("Cancelled instead of being recovered", cancelled & crashed),
+            ("Cancelled instead of being released", cancelled - crashed),
         ):
             if ids:
                 logger.warning(

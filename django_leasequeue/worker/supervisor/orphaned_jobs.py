@@ -64,6 +64,8 @@ class OrphanedJobs:
         # The ids of the jobs released so far, and of those that were cancelled by the release.
         self.released_job_ids: set[int] = set()
         self.cancelled_job_ids: set[int] = set()
+        # The ids of the released jobs that were treated as crashed.
+        self.crashed_job_ids: set[int] = set()
         # Jobs that have been recorded as timed out, but not yet passed to the
         # supervisor, which has their callbacks called.
         self._unreported_killed_runs: list[KilledRun] = []
@@ -102,11 +104,6 @@ class OrphanedJobs:
     def leases_have_expired(self) -> bool:
         """Whether all the leases have expired, in which case any worker can recover the jobs."""
         return clock.now() >= self._leases_expire_at
-
-    @property
-    def has_child_crashed(self) -> bool:
-        """Whether the child died, rather than being stopped or killed by the supervisor."""
-        return self.crash_reason is not None and self._stalled_jobs is None
 
     @property
     def release_reason(self) -> str:
@@ -179,13 +176,16 @@ class OrphanedJobs:
                 self.released_job_ids |= jobs.release(
                     token, blameless, why=events.WORKER_STALLED
                 )
-            self.released_job_ids |= jobs.release(
+            interrupted = jobs.release(
                 token,
                 started - blameless,
                 self.crash_reason,
                 alone=self._was_solo,
                 why=self._job_history_reason,
             )
+            self.released_job_ids |= interrupted
+            if self.crash_reason is not None:
+                self.crashed_job_ids |= interrupted
             # Now release the jobs that never started. Leave out started jobs: one may
             # have been skipped above because its row was locked, and the next attempt
             # must still count the crash against it.
