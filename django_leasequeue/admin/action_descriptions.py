@@ -298,8 +298,8 @@ RELEASE_ACTION = JobAction(
     effect_descriptions_by_status={
         Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _(
-            "will be released from its worker, or cancelled if that was requested. "
-            "Until the worker notices, the job may run twice at the same time"
+            "will be released from its worker and become pending, or be cancelled if that was "
+            "requested. Until the worker notices, the job may run twice at the same time"
         ),
         **_ALREADY_FINISHED_DESCRIPTIONS,
     },
