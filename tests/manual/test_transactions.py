@@ -30,8 +30,10 @@ def test_only_a_committed_user_gets_a_job(shop, function, jobs_before_commit):
     assert Job.objects.get().args == [User.objects.get().pk]
 
 
-def test_an_atomic_task_restocks_once(shop):
-    shop.tasks.cancel_order.dispatch(42)
+@pytest.mark.parametrize("dispatches", [1, 2])
+def test_an_atomic_task_restocks_once(shop, dispatches):
+    for _ in range(dispatches):
+        shop.tasks.cancel_order.dispatch(42)
     with simulate_crash():
         run_jobs()
     order = shop.models.Order.objects.get()
