@@ -13,6 +13,16 @@ def test_retry_resumes_at_the_failed_step(manual):
     assert {step.round for step in job.steps.all()} == {1}
 
 
+def test_a_manual_retry_charges_with_the_same_key(manual):
+    page = manual("steps.md")
+    page.run()
+    page.shell["job"].retry()
+    run_jobs()
+    first, second = page.shop.payments.charge.call_args_list
+    assert first == second
+    assert page.shop.shipping.create_label.call_count == 2
+
+
 def test_concurrent_async_steps(manual):
     page = manual("steps.md")
     page.run()
