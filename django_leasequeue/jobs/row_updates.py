@@ -145,10 +145,12 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
         case RetryLater(delay, error, False) if (
             error.get("exception_class") == _UNKNOWN_TASK_CLASS_PATH
         ):
+            # The task wasn't called, so the job's earlier crashes still count.
             return {
                 **_build_error_columns(job, error, False),
                 **build_not_started_columns(),
-                **_build_reschedule_columns(delay, job.redelivered),
+                "run_at": db.DatabaseNow(delay),
+                "status": Status.PENDING,
             }
         case RetryLater(delay, error, counted):
             # An uncounted retry repeats a run that a database error has interrupted.

@@ -128,3 +128,18 @@ def test_simulated_faults(fault):
         with fault():
             run_jobs(through=1)
     assert seen == [False, True, False, False]
+
+
+@pytest.mark.parametrize("name", ENDS_BEFORE_THE_TASK)
+def test_crash_still_counts_after_claim_that_did_not_call_the_task(name):
+    calls = []
+    options = {"name": "tests.once", "max_recoveries": 0}
+    with temporary_task(lambda: calls.append(1), **options) as task:
+        job = task.dispatch().job
+        INTERRUPTIONS["crash"](claim_next())
+        ENDS_BEFORE_THE_TASK[name](claim_next())
+        job.refresh_from_db()
+        assert (job.recoveries, job.suspect) == (1, 1)
+        [run] = run_jobs(raises=False)
+    assert run.job.errors[-1]["exception_class"].endswith("WorkersLost")
+    assert calls == []
