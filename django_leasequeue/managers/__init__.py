@@ -454,10 +454,12 @@ class JobQuerySet(WorkerQuerySetMethods):
         - `after_step`: a function that is called after each batch of a few hundred
           rows. If it returns False, pruning stops.
 
-        Returns a Counter of the jobs by status. A task's own retention option only
-        applies if the task has been imported.
+        Returns a Counter of the jobs by status. Imports all task modules first, and
+        deletes nothing if an import fails.
         """
         check_boolean("dry_run", dry_run)
+        # Without a task's retention option, its jobs might be deleted too early.
+        registry.autodiscover()
         return remove.prune(self._get_write_queryset(), queue, dry_run, after_step)
 
     # --- Filters

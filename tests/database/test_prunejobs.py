@@ -1,6 +1,8 @@
 """Tests for the prunejobs management command."""
 
 import signal
+import sys
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -79,6 +81,24 @@ def test_nothing_is_pruned_if_task_import_fails(prunejobs, monkeypatch):
     with pytest.raises(ImportError):
         prunejobs()
     assert Job.objects.count() == 1
+
+
+def test_prune_respects_retention_of_task_that_is_not_yet_imported(
+    settings, tmp_path, monkeypatch
+):
+    (tmp_path / "archive_tasks.py").write_text(
+        "from django_leasequeue import task\n@task(retention=None)\ndef keep(): ...\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    # Import the other tasks first, so that they stay registered after this test.
+    registry.autodiscover()
+    settings.LEASEQUEUE = {"TASK_MODULES": ["archive_tasks"]}
+    create_old_jobs("succeeded", 1, task="archive_tasks.keep")
+    create_old_jobs("succeeded", 1, task="archive_tasks.deleted")
+    with mock.patch.dict(registry._tasks_by_name):
+        Job.objects.prune()
+    sys.modules.pop("archive_tasks", None)
+    assert Job.objects.get().task == "archive_tasks.keep"
 
 
 def test_sigterm_stops_pruning_between_batches(prunejobs, monkeypatch):

@@ -17,7 +17,6 @@ from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.run_counts import merge_worker_reports
 from django_leasequeue.monitoring.stack_requests import delete_expired_requests
-from django_leasequeue.tasks import registry
 from django_leasequeue.worker.stopping import (
     StopState,
     create_stop_signal_handler,
@@ -54,9 +53,6 @@ class Command(StrictOptionsCommand):
 
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Prune until no expired jobs remain or a stop signal arrives."""
-        # Import all tasks, since each may set how long its jobs are kept. Don't catch
-        # import errors: without a task's setting, its jobs might be deleted too early.
-        registry.autodiscover()
         stop = StopState(lambda: None)
         jobs = Job.objects.using(get_database_alias(arguments))
         with (

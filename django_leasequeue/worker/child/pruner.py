@@ -15,6 +15,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs import remove
 from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import (
     known_errors,
@@ -148,9 +149,11 @@ class Pruner(BackgroundThread):
         self._next_lease_renewal_at = (
             self._batch_started_at + _LEASE_RENEWAL_INTERVAL_SECONDS
         )
-        jobs = Job.objects.using(self._database)
-        counts = jobs.prune(after_step=self._pause_and_renew_lease)
-        jobs.prune_slots()
+        # Job.objects.prune() would search for task modules again. After a deploy, that
+        # could import new code into this running process.
+        rows: QuerySet[Job] = QuerySet(Job, using=self._database)
+        counts = remove.prune(rows, after_step=self._pause_and_renew_lease)
+        Job.objects.using(self._database).prune_slots()
         if counts:
             logger.info(
                 "Removed finished jobs: %s.",
