@@ -179,7 +179,7 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     )
     if not (context.is_quiet and context.arguments["yes"]):
         context.print_resolved_times()
-    selected = _fetch_selected_jobs(context, matching)
+    selected = _fetch_selected_jobs(context, matching, action)
     if subcommand.options:
         _validate_new_values(context, options, selected)
     if selected and not _ask_for_confirmation(context, action, selected):
@@ -261,7 +261,7 @@ def require_ids_or_filters(context: CommandContext) -> None:
 
 
 def _fetch_selected_jobs(
-    context: CommandContext, jobs: QuerySet[Job]
+    context: CommandContext, jobs: QuerySet[Job], action: Action
 ) -> dict[int, Any]:
     """Return the status, task, queue and current wait of each selected job, keyed by id."""
     arguments = context.arguments
@@ -287,7 +287,8 @@ def _fetch_selected_jobs(
         rows.pop()
         context.stderr.write_text(
             f"More jobs match; only the newest {arguments['limit']} are included (--limit). "
-            "Repeat the command for the rest."
+            "Repeating the command selects the same jobs if they still match. In that case, "
+            f"narrow the filters, or call {action.method_name}() on a queryset in the shell."
         )
     return {job.pk: job for job in rows}
 

@@ -615,6 +615,17 @@ def test_limit_caps_changed_jobs(jobs, monkeypatch):
     assert Job.objects.pending().count() == 2
 
 
+@pytest.mark.parametrize(
+    "command, method",
+    [(["change", "--priority=5"], "change"), (["run-now"], "run_now")],
+)
+def test_limit_warns_that_a_repeat_may_select_the_same_jobs(jobs, command, method):
+    JobFactory.create_batch(3, scheduled=True)
+    output = jobs(*command, "--queue=default", "--limit=2", "--yes")
+    assert "selects the same jobs" in output.err
+    assert f"call {method}() on a queryset" in output.err
+
+
 def test_nothing_matches(jobs):
     output = jobs("cancel", "--queue=mial", "--yes")
     assert (output.code, output.out) == (0, "No job matches; nothing was changed.\n")
