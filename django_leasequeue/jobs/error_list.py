@@ -8,6 +8,7 @@ from typing import Any
 from django_leasequeue.jobs.stored_logs import drop_oldest_logs
 
 WORKERS_LOST_CLASS_PATH = "django_leasequeue.exceptions.WorkersLost"
+UNKNOWN_TASK_CLASS_PATH = "django_leasequeue.exceptions.UnknownTask"
 ErrorEntry = dict[str, Any]
 
 

@@ -33,7 +33,11 @@ from django_leasequeue.db.expressions import (
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.error_list import append_error, build_worker_lost_entry
+from django_leasequeue.jobs.error_list import (
+    UNKNOWN_TASK_CLASS_PATH,
+    append_error,
+    build_worker_lost_entry,
+)
 from django_leasequeue.jobs.events import (
     CANCELLED,
     LEASE_LOST,
@@ -64,7 +68,6 @@ from django_leasequeue.states import (
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_UNKNOWN_TASK_CLASS_PATH = "django_leasequeue.exceptions.UnknownTask"
 # Resets a job's crash counters, so that it no longer has to run in a process of its
 # own. Used when the job stores an outcome or a step without crashing, or is restarted.
 RESET_CRASH_COUNTERS: JobColumns = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
@@ -143,7 +146,7 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
                 **_build_finished_columns(Status.FAILED),
             }
         case RetryLater(delay, error, False) if (
-            error.get("exception_class") == _UNKNOWN_TASK_CLASS_PATH
+            error.get("exception_class") == UNKNOWN_TASK_CLASS_PATH
         ):
             # The task wasn't called, so the job's earlier crashes still count.
             return {

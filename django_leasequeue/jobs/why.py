@@ -34,6 +34,7 @@ from django_leasequeue.jobs.causes import (
     load_job_diagnostics,
     summarize_error,
 )
+from django_leasequeue.jobs.error_list import UNKNOWN_TASK_CLASS_PATH
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.jobs.step_causes import explain_open_steps, explain_waits
@@ -265,7 +266,8 @@ def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
         return Cause(CauseKind.DUE_LATER, sentence % params, data)
     params["error"] = summarize_error(error)
     data |= {"exception_class": error["exception_class"], "message": error["message"]}
-    if "times" in job.errors[-1]:
+    used_no_attempt = "times" in job.errors[-1]
+    if used_no_attempt and error["exception_class"] == UNKNOWN_TASK_CLASS_PATH:
         data["times"] = job.errors[-1]["times"]
         sentence = _(
             "The last worker to claim it does not know its task. The job is offered to workers "
@@ -278,6 +280,11 @@ def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
         "Attempt %(attempts)s of %(max)s failed; it will be retried at %(at)s, in %(in)s. "
         "%(error)s"
     )
+    if used_no_attempt:
+        sentence = _(
+            "The last run failed without using an attempt. The job will be retried at %(at)s, "
+            "in %(in)s. %(error)s"
+        )
     return Cause(CauseKind.RETRY_LATER, sentence % params, data)
 
 

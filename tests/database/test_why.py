@@ -9,6 +9,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import error_list, why
 from django_leasequeue.jobs.causes import Cause, CauseKind, load_job_diagnostics
 from django_leasequeue.models import Job, Queue, Worker
@@ -17,6 +18,7 @@ from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.worker.run.outcome_rules import unknown_task_outcome
 from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, claim, ids, temporary_task
@@ -264,11 +266,21 @@ def test_snooze_is_not_reported_as_retry(worker):
         get_only_cause(job, CauseKind.DUE_LATER)
 
 
+def test_retry_after_database_error_is_not_reported_as_unknown_task(worker):
+    def interrupt(claimed):
+        entry = build_error(claimed, exception_class="django.db.utils.OperationalError")
+        entry = error_list.add_repeat_count_to_error(entry, claimed.round)
+        return RetryLater(timedelta(minutes=5), entry, counted=False)
+
+    cause = get_only_cause(run_with_outcome(interrupt), CauseKind.RETRY_LATER)
+    assert cause.data["attempts"] == 0
+    assert "without using an attempt" in cause.sentence
+    assert "OperationalError" in cause.sentence
+
+
 def test_unknown_task(worker):
     def unknown(claimed):
-        entry = build_error(claimed, exception_class="…exceptions.UnknownTask")
-        counted_entry = error_list.add_repeat_count_to_error(entry, claimed.round)
-        return RetryLater(timedelta(seconds=30), counted_entry, counted=False)
+        return unknown_task_outcome(claimed, UnknownTask(claimed.task))
 
     cause = get_only_cause(run_with_outcome(unknown), CauseKind.UNKNOWN_TASK)
     assert cause.data["times"] == 1
