@@ -281,6 +281,7 @@ def log_outcome(
     if not logger.isEnabledFor(level):
         return
     label, details = get_outcome_label(outcome), ""
+    description = describe_outcome_label(label)
     extra: dict[str, Any] = {}
     if isinstance(outcome, Failed | RetryLater):
         extra["exception_class"] = outcome.error.get("exception_class")
@@ -291,7 +292,10 @@ def log_outcome(
         case Failed(error, exception=exception):
             details = f": {_summarize_error(error)}"
         case RetryLater(delay, error):
-            details = f", in {delay.total_seconds():.1f} s: {_summarize_error(error)}"
+            description = (
+                f"is to be retried in {delay.total_seconds():.1f} s. Its run ended"
+            )
+            details = f": {_summarize_error(error)}"
             if error.get("traceback"):
                 details += f" (traceback: manage.py jobs show {job.id})"
         case Snoozed(delay, signal=str(name)):
@@ -317,7 +321,7 @@ def log_outcome(
         partial(logger.log, level),
         job,
         " %s after %.3f s%s",
-        "is to be retried" if label == RETRIED else describe_outcome_label(label),
+        description,
         seconds,
         details,
         error=exception,
