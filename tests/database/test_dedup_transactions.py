@@ -466,9 +466,13 @@ TESTS_BY_DOCUMENTED_ERROR = {
     "A serialization failure": [test_transient_error_inside_transaction_is_not_retried],
     "A locked file": [test_sqlite_file_lock_wait_is_bounded],
     "A lock wait": [test_lock_wait_is_bounded],
-    "The id of another task": [test_dedup_id_of_other_task_raises_conflict],
+    "A job of another task holds the dedup id": [
+        test_dedup_id_of_other_task_raises_conflict
+    ],
     "A lost connection": [test_lost_connection_is_not_retried],
-    "An id sequence left behind by a restore": [test_stale_id_sequence_after_restore],
+    "The job table's id sequence is out of date after a restore": [
+        test_stale_id_sequence_after_restore
+    ],
 }
 
 
