@@ -211,7 +211,7 @@ def test_jobs_subcommands_are_documented():
     ]
     text = section(page("commands"), "jobs")
     assert "Every subcommand takes `--json` and `--database`." in text
-    assert f"{MAX_JOBS_PER_ACTION:,} jobs a call" in text
+    assert f"{MAX_JOBS_PER_ACTION:,} jobs. If more match" in text
     changes = text.partition("### Changes to jobs")[2]
     sections = dict(re.findall(r"^#### jobs (\S+)\n(.*?)(?=^#)", text, re.M | re.S))
     assert sections.keys() == verbs.choices.keys()
