@@ -40,6 +40,7 @@ from django_leasequeue.tasks.redaction import Redaction
 from django_leasequeue.time_formats import (
     format_duration,
     format_local_time,
+    format_seconds,
     serialize_datetimes,
 )
 
@@ -635,9 +636,14 @@ def _build_attempt_failed_event(entry: dict[str, Any]) -> Event:
     params = {"attempt": entry.get("attempt"), "error": error}
     message_template = _("Attempt %(attempt)s failed: %(error)s")
     times = entry.get("times")
-    if isinstance(times, int) and times > 1:
+    # Only errors that use no attempt have a repeat count.
+    if times == 1:
+        message_template = _("A run failed without using an attempt: %(error)s")
+    elif isinstance(times, int):
         params["times"] = times
-        message_template = _("Released %(times)s times in a row: %(error)s")
+        message_template = _(
+            "%(times)s runs in a row failed without using an attempt: %(error)s"
+        )
     detail, message = entry.get("traceback") or "", entry.get("message")
     if not detail and isinstance(message, str) and message not in error:
         # The summary doesn't contain the whole message, e.g. because it has several lines.
@@ -675,7 +681,7 @@ def _iter_step_events(
             message_template = _(
                 "Step “%(name)s” of round %(round)s completed in %(seconds)s seconds."
             )
-        params = {**data, "seconds": f"{step.seconds:.3g}"}
+        params = {**data, "seconds": format_seconds(step.seconds)}
         yield Event(
             step.recorded_at,
             Kind.STEP,

@@ -33,6 +33,11 @@ def serialize_datetimes(values: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def format_seconds(seconds: float) -> str:
+    """Format a number of seconds to the millisecond, without an exponent or trailing zeros."""
+    return f"{seconds:.3f}".rstrip("0").rstrip(".")
+
+
 def format_duration(seconds: float) -> str:
     """Format a duration with rounding: "89 seconds", "3 minutes", "1 h 29 min", "2 d 5 h"."""
     whole_seconds = max(0, int(seconds))

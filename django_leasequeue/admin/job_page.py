@@ -50,7 +50,7 @@ from django_leasequeue.jobs.stored_logs import LOG_KEYS
 from django_leasequeue.jobs.why import explain_job
 from django_leasequeue.models import GroupWait, Job, Schedule, Step
 from django_leasequeue.states import FINAL, Status, StepKind
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.time_formats import format_local_time, format_seconds
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
@@ -336,7 +336,7 @@ def _build_step_row(job: AnnotatedJob, step: Any) -> dict[str, Any]:
     return {
         "name": step.name,
         "result": get_step_result_preview(job, step),
-        "seconds": f"{step.seconds:.3g}",
+        "seconds": format_seconds(step.seconds),
         "recorded_at": format_local_time(step.recorded_at),
         "attempt": step.attempt,
         "worker": step.worker,

@@ -270,8 +270,8 @@ def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
     if used_no_attempt and error["exception_class"] == UNKNOWN_TASK_CLASS_PATH:
         data["times"] = job.errors[-1]["times"]
         sentence = _(
-            "The last worker to claim it does not know its task. The job is offered to workers "
-            "again at %(at)s, in %(in)s."
+            "The last worker to claim it does not know its task. The job will be retried "
+            "at %(at)s, in %(in)s."
         )
         return Cause(CauseKind.UNKNOWN_TASK, sentence % params, data)
     data |= {"attempts": job.attempts, "max_attempts": job.max_attempts}

@@ -52,7 +52,11 @@ from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import format_duration, format_local_time
+from django_leasequeue.time_formats import (
+    format_duration,
+    format_local_time,
+    format_seconds,
+)
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
@@ -461,7 +465,7 @@ def _build_event_table_row(event: Event) -> tuple[str, str]:
 
 
 def _build_step_table_row(step: Step) -> tuple[Any, ...]:
-    at, duration = format_local_time(step.recorded_at), f"{step.seconds:.3g}"
+    at, duration = format_local_time(step.recorded_at), format_seconds(step.seconds)
     return step.name, _format_step_result(step), duration, at, step.attempt, step.worker
 
 

@@ -126,7 +126,8 @@ def _select_jobs(context: CommandContext) -> QuerySet[Job]:
     if len(ids) > limit:
         context.stderr.write_text(
             f"More jobs match; only the workflows of the newest {limit} are included "
-            "(--limit). Repeat the command for the rest."
+            "(--limit). Repeat the command for the rest. If it keeps selecting jobs that can't "
+            "be resumed, raise --limit or narrow the filters."
         )
     return db.filter_by_ids(context.jobs, ids[:limit])
 

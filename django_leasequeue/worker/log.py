@@ -306,7 +306,7 @@ def log_outcome(
         case Snoozed(delay, until) if until is not None:
             details = f", to sleep for {delay.total_seconds():.1f} s"
         case Snoozed(delay):
-            details = f", for {delay.total_seconds():.1f} s"
+            description = f"snoozed for {delay.total_seconds():.1f} s. Its run ended"
         case Cancelled(reason=str(reason)):
             details = " by its own task" + (
                 f": {truncate_to_first_line(reason)}" if reason else ""

@@ -354,6 +354,29 @@ def test_superseded():
     assert event_description(job, Kind.SUPERSEDED) == f"Superseded by job {last.pk}."
 
 
+@pytest.mark.parametrize("times, runs", [(1, "A run"), (2, "2 runs in a row")])
+def test_error_that_uses_no_attempt(times, runs):
+    job = JobFactory(task="tests.renamed")
+    for _ in range(times):
+        Job.objects.all().run_now()
+        run_jobs(raises=False)
+    assert event_description(job, Kind.ATTEMPT_FAILED).startswith(
+        f"{runs} failed without using an attempt: "
+    )
+
+
+@pytest.mark.parametrize("seconds, text", [(4e-5, "0"), (0.25, "0.25"), (3600, "3600")])
+def test_step_duration_has_no_exponent(seconds, text):
+    def work(context):
+        context.step("charge", lambda: 7)
+
+    with temporary_task(work, name="tests.works", takes_context=True) as task:
+        job = task.dispatch().job
+        run_jobs()
+    job.steps.update(seconds=seconds)
+    assert event_description(job, Kind.STEP).endswith(f" in {text} seconds.")
+
+
 # --- Unusual row contents
 
 
