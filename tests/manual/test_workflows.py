@@ -85,10 +85,12 @@ def test_splitting_job_is_outside_its_workflow(manual, settings, tmp_path):
         block.run()
     page.run("Split the file in a job")
     settings.MEDIA_ROOT = tmp_path
-    (tmp_path / "tea.csv").write_text("no price\n" * 500 + "TEA-1,Assam,4.20\n")
+    text = "sku,name,price\n" + "no price\n" * 500 + 'TEA-1,"Assam\ngold",4.20\n'
+    (tmp_path / "tea.csv").write_text(text)
     catalog = page.shop.models.Catalog.objects.create(seller_id=1)
     job, _ = page.shop.tasks.split_catalog.dispatch(catalog.pk, "tea.csv")
     words = [ran.word for ran in run_jobs(raises=False)]
     assert words == ["succeeded", "failed", "succeeded"]
+    assert page.shop.models.Product.objects.get(sku="TEA-1").name == "Assam\ngold"
     assert not job.resume().retried
     assert len(Job.objects.group("import:1").resume().retried) == 3
