@@ -83,8 +83,8 @@ NOT_HONOURED = {
         "Jobs are stored through Django's database connection, which DATABASES configures.",
     ),
     "broker_transport_options": (
-        "These options are for another broker. LEASEQUEUE['LEASE'] replaces visibility_timeout, "
-        "and 'runjobs --queues' takes queues in strict order."
+        "Remove these options, which are for another broker. LEASEQUEUE['LEASE'] replaces "
+        "visibility_timeout, and 'runjobs --queues' takes queues in strict order."
     ),
     **_with_hint(
         "beat_enable_remote_control worker_enable_remote_control worker_pool_restarts",
