@@ -136,7 +136,11 @@ def test_each_outcome_is_stored_logged_and_counted(
     assert settling.wait_for_label(run) == label
     assert row(run.job)["status"] == status
     [record] = caplog.records
-    wording = "released" if isinstance(outcome, Released) else label
+    wording = {
+        Released: "released",
+        RetryLater: "is to be retried in 777600.0 s. Its run ended",
+        Snoozed: "snoozed for 777600.0 s. Its run ended",
+    }.get(type(outcome), label)
     assert f" {wording} after " in record.getMessage()
     assert (record.job_id, record.outcome) == (run.job.id, label)
     assert (record.task, record.queue, record.worker) == (
