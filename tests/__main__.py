@@ -1,6 +1,6 @@
 """Run the tests on every database.
 
-    python3 -m tests                                  # takes about ten minutes
+    python3 -m tests                                  # takes 10 to 20 minutes
     python3 -m tests --checks                         # also lint, types, package and browser
     python3 -m tests --db sqlite                      # only one database
     python3 -m tests --db mysql -- tests/database/test_claim.py -k order
