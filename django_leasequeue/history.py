@@ -28,13 +28,13 @@ from django_leasequeue.jobs.causes import (
     truncate_to_first_line,
 )
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.jobs.step_reports import (
+from django_leasequeue.states import Status, StepKind
+from django_leasequeue.steps.reports import (
     MAX_STEP_RESULT_CHARS,
     get_loop_counts,
     get_steps_with_result_prefix,
     remove_kind_prefix,
 )
-from django_leasequeue.states import Status, StepKind
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.redaction import Redaction
 from django_leasequeue.time_formats import (
@@ -45,8 +45,8 @@ from django_leasequeue.time_formats import (
 )
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
     from django_leasequeue.models import Job
+    from django_leasequeue.steps.reports import StepWithResultPrefix
 
     class JobWithReadTime(Job):
         """For type checkers: a Job annotated with the database's time when it was read."""

@@ -278,7 +278,7 @@ def user_has_perm(request: HttpRequest, permission: str) -> bool:
 if TYPE_CHECKING:
     from django_leasequeue.history import JobWithReadTime
     from django_leasequeue.jobs.obstacles import JobWithCurrentWait
-    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
+    from django_leasequeue.steps.reports import StepWithResultPrefix
     from django_leasequeue.tasks.redaction import Redaction
 
     class AnnotatedJob(JobWithReadTime, JobWithCurrentWait):

@@ -40,21 +40,21 @@ from django_leasequeue.dedup import (
 )
 from django_leasequeue.jobs.causes import JobDiagnostics
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.jobs.step_reports import (
+from django_leasequeue.jobs.stored_logs import LOG_KEYS
+from django_leasequeue.jobs.why import explain_job
+from django_leasequeue.models import GroupWait, Job, Schedule, Step
+from django_leasequeue.states import FINAL, Status, StepKind
+from django_leasequeue.steps.reports import (
     MAX_STEP_RESULT_CHARS,
     describe_step_state,
     is_unreceived_signal,
     remove_kind_prefix,
 )
-from django_leasequeue.jobs.stored_logs import LOG_KEYS
-from django_leasequeue.jobs.why import explain_job
-from django_leasequeue.models import GroupWait, Job, Schedule, Step
-from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.time_formats import format_local_time, format_seconds
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
+    from django_leasequeue.steps.reports import StepWithResultPrefix
 
 # Keys of an error entry that get special formatting. Any other keys are shown as JSON,
 # since another program may have written the entry.

@@ -25,9 +25,9 @@ from django_leasequeue.jobs.obstacles import (
     get_time_job_became_ready,
     is_retrying,
 )
-from django_leasequeue.jobs.step_reports import remove_kind_prefix
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import Status
+from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
 from django_leasequeue.time_formats import format_local_time
 

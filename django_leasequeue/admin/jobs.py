@@ -55,13 +55,13 @@ from django_leasequeue.admin.stack_page import StackPageAdmin
 from django_leasequeue.admin.task_pages import TaskPagesAdmin
 from django_leasequeue.admin.workflow_page import WorkflowPageAdmin
 from django_leasequeue.jobs.causes import get_diagnostics_annotations
-from django_leasequeue.jobs.step_reports import (
-    current_wait_expression,
-)
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import AWAITING_GROUP_STATES
+from django_leasequeue.steps.reports import (
+    current_wait_expression,
+)
 from django_leasequeue.workflows import dependencies
 
 STATUS_FIELD = display.make_row_display(Job, "status", job_row.render_status)

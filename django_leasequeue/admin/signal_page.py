@@ -26,13 +26,13 @@ from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.jobs.identity import get_job_lookup_kwargs
 from django_leasequeue.jobs.immediate import continue_if_immediate
-from django_leasequeue.jobs.send_signal import send_signal
-from django_leasequeue.jobs.step_lookups import MAX_PREFIXED_NAME_LENGTH
-from django_leasequeue.jobs.step_reports import load_awaited_signals
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.parsing import parse_json
 from django_leasequeue.states import FINAL
+from django_leasequeue.steps.lookups import MAX_PREFIXED_NAME_LENGTH
+from django_leasequeue.steps.reports import load_awaited_signals
+from django_leasequeue.steps.send_signal import send_signal
 from django_leasequeue.tasks import serialization
 
 logger = logging.getLogger("django_leasequeue.admin")

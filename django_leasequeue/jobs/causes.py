@@ -23,16 +23,16 @@ from django_leasequeue.jobs import events
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.jobs.step_reports import (
-    has_open_steps_expression,
-    load_open_steps,
-)
 from django_leasequeue.jobs.timed_workers import (
     TimedWorkerStatus,
     filter_recent_timed_workers,
     get_timed_workers,
 )
 from django_leasequeue.states import Status
+from django_leasequeue.steps.reports import (
+    has_open_steps_expression,
+    load_open_steps,
+)
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import (
     format_duration,
@@ -41,8 +41,8 @@ from django_leasequeue.time_formats import (
 )
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
     from django_leasequeue.models import Job, Queue, Worker
+    from django_leasequeue.steps.reports import StepWithResultPrefix
 
 # Maximum number of live workers to read when explaining why a job isn't running. If
 # there are more, the explanation never says that the job has no worker, because one of

@@ -36,9 +36,9 @@ from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
 from django_leasequeue.jobs.selection import JobSelection
-from django_leasequeue.jobs.step_lookups import find_jobs_with_steps
 from django_leasequeue.shares.due_times import DUE_AT, get_due_time
 from django_leasequeue.states import Blocked, Status
+from django_leasequeue.steps.lookups import find_jobs_with_steps
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.job_spec import (

@@ -27,9 +27,9 @@ from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred_writes, expiry, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS
-from django_leasequeue.jobs.step_lookups import find_jobs_with_steps
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.steps.lookups import find_jobs_with_steps
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob
 

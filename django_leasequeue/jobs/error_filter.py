@@ -24,9 +24,9 @@ from django_leasequeue.db.expressions import TextAfterLast
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.batching import split_into_batches
 from django_leasequeue.jobs.causes import get_last_error
-from django_leasequeue.jobs.step_reports import has_open_steps_expression
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import Status
+from django_leasequeue.steps.reports import has_open_steps_expression
 from django_leasequeue.tasks.error_places import Place, find_chained_class, find_place
 
 if TYPE_CHECKING:

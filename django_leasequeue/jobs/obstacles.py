@@ -19,8 +19,8 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.dedup import job_has_expired
-from django_leasequeue.jobs.step_reports import current_wait_expression
 from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status, StepKind
+from django_leasequeue.steps.reports import current_wait_expression
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

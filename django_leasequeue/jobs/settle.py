@@ -51,7 +51,6 @@ from django_leasequeue.jobs.row_updates import (
     progress_expression,
     results_expression,
 )
-from django_leasequeue.jobs.step_lookups import find_signalled_jobs
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -61,6 +60,7 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.steps.lookups import find_signalled_jobs
 from django_leasequeue.tasks import registry
 
 if TYPE_CHECKING:

@@ -37,8 +37,8 @@ from django_leasequeue.jobs.causes import (
 from django_leasequeue.jobs.error_list import UNKNOWN_TASK_CLASS_PATH
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.jobs.step_causes import explain_open_steps, explain_waits
 from django_leasequeue.states import FINAL, Blocked, Status
+from django_leasequeue.steps.causes import explain_open_steps, explain_waits
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.workflows import followers
 from django_leasequeue.workflows.dependencies import REMOVED_STATUS

@@ -16,7 +16,6 @@ from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.change import get_change_error
-from django_leasequeue.jobs.step_reports import current_wait_expression
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
@@ -37,6 +36,7 @@ from django_leasequeue.management.job_selection import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.steps.reports import current_wait_expression
 from django_leasequeue.worker.log import plural
 from django_leasequeue.workflows import dependencies, followers
 

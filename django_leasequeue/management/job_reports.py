@@ -28,13 +28,6 @@ from django_leasequeue.jobs.obstacles import (
     is_retrying,
 )
 from django_leasequeue.jobs.search import JobSearch, find_newest_matches
-from django_leasequeue.jobs.step_lookups import UNRECEIVED_SIGNAL
-from django_leasequeue.jobs.step_reports import (
-    current_wait_expression,
-    describe_step_state,
-    get_steps_with_result_prefix,
-    remove_kind_prefix,
-)
 from django_leasequeue.jobs.stored_logs import LOG_KEYS, format_log_lines
 from django_leasequeue.management.arguments import (
     validate_utf8_argument,
@@ -51,6 +44,13 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status, StepKind
+from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL
+from django_leasequeue.steps.reports import (
+    current_wait_expression,
+    describe_step_state,
+    get_steps_with_result_prefix,
+    remove_kind_prefix,
+)
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import (
     format_duration,
@@ -61,7 +61,7 @@ from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.obstacles import JobWithCurrentWait
-    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
+    from django_leasequeue.steps.reports import StepWithResultPrefix
 
     class JobWithQueryTime(JobWithCurrentWait):
         """A job annotated with the database's time at which it was read."""

@@ -10,7 +10,7 @@ from uuid import UUID
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots, waiting_lines
-from django_leasequeue.jobs import claim, lease, settle, steps
+from django_leasequeue.jobs import claim, lease, settle
 from django_leasequeue.jobs.cancel import get_cancel_requests
 from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -18,6 +18,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.steps import records
 from django_leasequeue.workflows import groups
 
 if TYPE_CHECKING:
@@ -94,15 +95,15 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
 
     @alters_data
     def progress(self, job: ClaimedJob, text: str) -> bool:
-        """Store a running job's progress. See jobs.steps."""
-        return steps.store_progress(self._get_write_queryset(), job, text)
+        """Store a running job's progress. See steps.records."""
+        return records.store_progress(self._get_write_queryset(), job, text)
 
     @alters_data
     def record_step(
         self, job: ClaimedJob, name: str, result: str, seconds: float, *, first: bool
     ) -> bool:
-        """Store the result of a completed step. See jobs.steps."""
-        return steps.record_step(
+        """Store the result of a completed step. See steps.records."""
+        return records.record_step(
             self._get_write_queryset(), job, name, result, seconds, first
         )
 

@@ -35,8 +35,6 @@ from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.identity import get_job_lookup_kwargs, same_job_filter
 from django_leasequeue.jobs.immediate import continue_if_immediate
 from django_leasequeue.jobs.resume import ResumeResult
-from django_leasequeue.jobs.send_signal import send_signal
-from django_leasequeue.jobs.step_lookups import MAX_STEP_NAME_LENGTH
 from django_leasequeue.jobs.wait import (
     build_timeout_error,
     get_job_poller,
@@ -47,6 +45,8 @@ from django_leasequeue.managers.base import alters_data
 from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS, get_due_time
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
+from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH
+from django_leasequeue.steps.send_signal import send_signal
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH

@@ -39,6 +39,7 @@ from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Status
+from django_leasequeue.steps.run.runner import BaseStepStore
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
@@ -54,7 +55,6 @@ from django_leasequeue.worker.run.callbacks import run_callbacks
 from django_leasequeue.worker.run.connection_threads import (
     share_cache_and_backend_clients,
 )
-from django_leasequeue.worker.run.steps import BaseStepStore
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -23,18 +23,18 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import check_claim_token
 from django_leasequeue.outcomes import Outcome, Released, Snoozed
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.run.generators import (
+    run_generator_async,
+    run_generator_blocking,
+)
+from django_leasequeue.steps.run.loops import DEFAULT_BATCH_SIZE, ResumableLoop
+from django_leasequeue.steps.run.runner import StepRunner, check_not_in_event_loop
+from django_leasequeue.steps.run.waits import Wait, pass_or_suspend
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.error_redaction import get_redactor
 from django_leasequeue.worker.run import transaction_renewal
-from django_leasequeue.worker.run.durable_waits import Wait, pass_or_suspend
 from django_leasequeue.worker.run.interruptible import InterruptibleBlock
-from django_leasequeue.worker.run.loops import DEFAULT_BATCH_SIZE, ResumableLoop
-from django_leasequeue.worker.run.step_waits import (
-    run_generator_async,
-    run_generator_blocking,
-)
-from django_leasequeue.worker.run.steps import StepRunner, check_not_in_event_loop
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.workflows.predecessors import (
     Predecessor,

@@ -8,11 +8,11 @@ from django.db import OperationalError, connection
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import SignalRefused
-from django_leasequeue.jobs.open_steps import advance_wait
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.open_steps import advance_wait
 from tests.support.callers import caller
 from tests.support.helpers import run_together
 from tests.support.interleavings import Actor, run_in_turns

@@ -18,9 +18,10 @@ from django_leasequeue import Dedup, Rate, db, every
 from django_leasequeue.checks.servers import check_group_replication
 from django_leasequeue.db import errors
 from django_leasequeue.exceptions import DispatchConflict
-from django_leasequeue.jobs import lease, steps
+from django_leasequeue.jobs import lease
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import Blocked
+from django_leasequeue.steps import records
 from django_leasequeue.testing import run_jobs
 from tests.support.databases import group_replication, private_server
 from tests.support.helpers import eventually
@@ -179,7 +180,9 @@ def step():
     add.dispatch(1, 1)
     Job.objects.update(claims=1, recoveries=1)
     [job] = claim()
-    assert (yield lambda: steps.record_step(Job.objects.all(), job, "s", "1", 0, True))
+    assert (
+        yield lambda: records.record_step(Job.objects.all(), job, "s", "1", 0, True)
+    )
     assert (Step.objects.count(), row(job)["recoveries"]) == (1, 0)
 
 

@@ -10,9 +10,9 @@ from django.db import transaction
 
 from django_leasequeue import Dedup, Rate
 from django_leasequeue.exceptions import JobFailed, JobRunAborted, SignalTimeout
-from django_leasequeue.jobs.open_steps import advance_wait
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.open_steps import advance_wait
 from django_leasequeue.testing import (
     assert_idempotent,
     moving_clock,

@@ -14,8 +14,8 @@ from django.test.utils import isolate_apps
 from django_leasequeue import Snooze
 from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.models import Job, Step
+from django_leasequeue.steps.run import loops
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
-from django_leasequeue.worker.run import loops
 from tests.models import Effect
 from tests.support.job_rows import row
 from tests.support.long_work import (

@@ -8,7 +8,7 @@ import pytest
 
 from django_leasequeue import chain
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs import settle, steps
+from django_leasequeue.jobs import settle
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
@@ -19,6 +19,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
+from django_leasequeue.steps import records
 from django_leasequeue.worker import context as context_module
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
@@ -130,12 +131,12 @@ def test_both_runs_are_settled_in_one_batch(outcome, new_outcome, order):
 def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     lost, new, _ = create_lost_and_new_runs()
     jobs = Job.objects.all()
-    assert steps.get_step_names(jobs, new) == set()
+    assert records.get_step_names(jobs, new) == set()
     jobs.record_step(new, "charge", '"ch_new"', 0.1, first=True)
     before = row(new)
     for call in (
-        lambda: steps.get_step_names(jobs, lost),
-        lambda: steps.get_step_result(jobs, lost, "charge"),
+        lambda: records.get_step_names(jobs, lost),
+        lambda: records.get_step_result(jobs, lost, "charge"),
         lambda: jobs.record_step(lost, "charge", '"ch_lost"', 0.1, first=True),
     ):
         with pytest.raises(JobRunAborted, match="another job has its id"):
@@ -144,8 +145,8 @@ def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     assert jobs.release(lost.token, [lost.id]) == set()
     assert row(new) == before
     assert not jobs.renew_own(lost)
-    assert steps.get_step_names(jobs, new) == {"charge"}
-    assert steps.get_step_result(jobs, new, "charge") == "ch_new"
+    assert records.get_step_names(jobs, new) == {"charge"}
+    assert records.get_step_result(jobs, new, "charge") == "ch_new"
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "scheduled", None])

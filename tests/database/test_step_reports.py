@@ -7,9 +7,9 @@ import pytest
 
 from django_leasequeue.jobs.causes import CauseKind
 from django_leasequeue.jobs.obstacles import PendingState
-from django_leasequeue.jobs.step_reports import MAX_OPEN_STEPS
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
+from django_leasequeue.steps.reports import MAX_OPEN_STEPS
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.worker import run_job

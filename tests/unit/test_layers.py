@@ -46,10 +46,11 @@ def get_layers():
     return [layer.split(" : ") for layer in layers]
 
 
-def test_each_module_of_schedules_has_a_layer():
+@pytest.mark.parametrize("package", ["schedules", "steps"])
+def test_each_module_of_a_split_package_has_a_layer(package):
     listed = {name for layer in get_layers() for name in layer}
-    paths = (ROOT / "django_leasequeue/schedules").glob("[a-z]*.py")
-    assert {f"schedules.{path.stem}" for path in paths} - listed == set()
+    paths = (ROOT / "django_leasequeue" / package).glob("[a-z]*.py")
+    assert {f"{package}.{path.stem}" for path in paths} - listed == set()
 
 
 WRITE_METHODS = {

@@ -14,10 +14,10 @@ from django_leasequeue import Cancel, Discard, clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
+from django_leasequeue.steps.run import runner
+from django_leasequeue.steps.run.runner import StepStoreUnavailable
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run import steps
-from django_leasequeue.worker.run.steps import StepStoreUnavailable
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 from tests.support.helpers import DEADLINE, eventually, in_thread, together
 from tests.support.task_runs import arun, make_claimed_job, make_context, run
@@ -340,7 +340,7 @@ def test_astep_does_not_block_the_event_loop():
 
 def test_astep_is_cancelled_like_any_await(monkeypatch):
     """The cancellation is briefly delayed, to record the finished step if possible."""
-    monkeypatch.setattr(steps, "_CANCELLED_STEP_GRACE_SECONDS", 0.01)
+    monkeypatch.setattr(runner, "_CANCELLED_STEP_GRACE_SECONDS", 0.01)
     job_context = context(InMemoryStepStore([NEVER]))
 
     async def task():

@@ -21,6 +21,7 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
+from django_leasequeue.steps.run.store import StepStore
 from django_leasequeue.tasks import registry
 from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker import output
@@ -57,7 +58,6 @@ from django_leasequeue.worker.run.outcome_rules import (
     strip_traceback_locals,
 )
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
-from django_leasequeue.worker.run.step_store import StepStore
 from django_leasequeue.worker.stopping import StopState
 from django_leasequeue.worker.threads import without_tracing
 

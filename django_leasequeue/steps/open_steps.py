@@ -19,13 +19,13 @@ from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import row_with_valid_lease
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
-from django_leasequeue.jobs.step_lookups import filter_current_step, get_step_queryset
-from django_leasequeue.jobs.steps import (
+from django_leasequeue.states import StepKind
+from django_leasequeue.steps.lookups import filter_current_step, get_step_queryset
+from django_leasequeue.steps.records import (
     STEP_RETRY_SECONDS,
     check_lease,
     delete_outdated_steps,
 )
-from django_leasequeue.states import StepKind
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

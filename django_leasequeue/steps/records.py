@@ -35,9 +35,9 @@ from django_leasequeue.jobs.lease_guard import (
     row_with_valid_lease,
 )
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
-from django_leasequeue.jobs.step_lookups import UNRECEIVED_SIGNAL, get_step_queryset
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL, get_step_queryset
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

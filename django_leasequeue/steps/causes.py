@@ -13,13 +13,13 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue.jobs.causes import Cause, CauseKind, JobDiagnostics
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.jobs.step_reports import get_loop_counts, remove_kind_prefix
 from django_leasequeue.states import Status, StepKind
+from django_leasequeue.steps.reports import get_loop_counts, remove_kind_prefix
 from django_leasequeue.time_formats import format_duration, format_local_time
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.step_reports import StepWithResultPrefix
     from django_leasequeue.models import Step
+    from django_leasequeue.steps.reports import StepWithResultPrefix
 
 
 def explain_open_steps(diagnostics: JobDiagnostics) -> list[Cause]:

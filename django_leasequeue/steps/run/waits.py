@@ -11,13 +11,13 @@ from typing import NamedTuple
 from django_leasequeue import clock
 from django_leasequeue.exceptions import SignalTimeout
 from django_leasequeue.fields import BrokenJSON
-from django_leasequeue.jobs.open_steps import StepState, advance_wait
-from django_leasequeue.jobs.step_lookups import get_stored_name
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.lookups import get_stored_name
+from django_leasequeue.steps.open_steps import StepState, advance_wait
+from django_leasequeue.steps.run.generators import WaitGenerator
+from django_leasequeue.steps.run.runner import StepRunner
 from django_leasequeue.tasks.time_arguments import clean_end_time
-from django_leasequeue.worker.run.step_waits import WaitGenerator
-from django_leasequeue.worker.run.steps import StepRunner
 
 
 class Wait(NamedTuple):

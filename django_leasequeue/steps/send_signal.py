@@ -26,12 +26,12 @@ from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import deferred_writes, events
 from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
-from django_leasequeue.jobs.step_lookups import (
+from django_leasequeue.states import FINAL, Status, StepKind
+from django_leasequeue.steps.lookups import (
     filter_current_step,
     get_step_queryset,
     get_stored_name,
 )
-from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.tasks import serialization
 
 if TYPE_CHECKING:

@@ -31,23 +31,23 @@ from django_leasequeue.exceptions import (
 )
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.step_lookups import get_stored_name
-from django_leasequeue.jobs.steps import (
+from django_leasequeue.outcomes import Released, Snoozed
+from django_leasequeue.private_api.transactions import is_test_case_atomic_block
+from django_leasequeue.steps.lookups import get_stored_name
+from django_leasequeue.steps.records import (
     get_step_names,
     get_step_result,
 )
-from django_leasequeue.outcomes import Released, Snoozed
-from django_leasequeue.private_api.transactions import is_test_case_atomic_block
-from django_leasequeue.tasks import serialization
-from django_leasequeue.worker.liveness import StallDetectionPause
-from django_leasequeue.worker.log import log_job_message, logger
-from django_leasequeue.worker.run.step_waits import (
+from django_leasequeue.steps.run.generators import (
     WaitGenerator,
     call_in_thread,
     run_generator_async,
     run_generator_blocking,
     with_timeout,
 )
+from django_leasequeue.tasks import serialization
+from django_leasequeue.worker.liveness import StallDetectionPause
+from django_leasequeue.worker.log import log_job_message, logger
 
 # While a run waits for the database, it checks at this interval whether it has lost its lease.
 _LEASE_CHECK_SECONDS = 0.2
@@ -66,7 +66,7 @@ _MAX_QUERY_FAILURES = 3
 # must be less than TIMEOUT_GRACE_SECONDS.
 _LAST_POSITIONS_SECONDS = 2.0
 
-# A function of jobs/open_steps.py, which takes the job table and the job.
+# A function of steps/open_steps.py, which takes the job table and the job.
 OpenStepQuery = Callable[[Any, ClaimedJob], Any]
 # The names of the steps whose functions have called the current code.
 _enclosing_step_names: ContextVar[tuple[str, ...]] = ContextVar(

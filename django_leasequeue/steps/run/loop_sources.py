@@ -24,7 +24,7 @@ class Position(NamedTuple):
     the highest one when the loop began. Both are serialized as in a fixture.
     """
 
-    # The counts must come first, since jobs/step_reports.py reads only the start of the JSON.
+    # The counts must come first, since steps/reports.py reads only the start of the JSON.
     done: int
     total: int
     key: str | None = None

@@ -11,18 +11,18 @@ from asgiref.sync import sync_to_async
 
 from django_leasequeue import clock
 from django_leasequeue.jobs import events
-from django_leasequeue.jobs.open_steps import StepState, advance_loop
-from django_leasequeue.jobs.step_lookups import get_stored_name
 from django_leasequeue.outcomes import Released
 from django_leasequeue.states import StepKind
-from django_leasequeue.validation import check_integer
-from django_leasequeue.worker.run.loop_sources import Position, get_source
-from django_leasequeue.worker.run.step_waits import (
+from django_leasequeue.steps.lookups import get_stored_name
+from django_leasequeue.steps.open_steps import StepState, advance_loop
+from django_leasequeue.steps.run.generators import (
     WaitGenerator,
     run_generator_async,
     run_generator_blocking,
 )
-from django_leasequeue.worker.run.steps import StepRunner
+from django_leasequeue.steps.run.loop_sources import Position, get_source
+from django_leasequeue.steps.run.runner import StepRunner
+from django_leasequeue.validation import check_integer
 
 DEFAULT_BATCH_SIZE = 100
 # Slow items are stored at this interval, without waiting for the end of their batch.

@@ -26,8 +26,8 @@ from django.db.models.functions import Left
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
-from django_leasequeue.jobs.step_lookups import OPEN_WAIT, UNRECEIVED_SIGNAL
 from django_leasequeue.states import FINAL, Status, StepKind
+from django_leasequeue.steps.lookups import OPEN_WAIT, UNRECEIVED_SIGNAL
 from django_leasequeue.time_formats import format_local_time
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""The side of steps, loops, sleeps and signals that runs inside a task."""
