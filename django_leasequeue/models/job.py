@@ -741,6 +741,10 @@ class Step(models.Model):
     # When a run got past the loop, sleep or wait, or NULL if none has.
     ended_at = UTCDateTimeField(_("ended at"), null=True)
 
+    # Internal state for later runs, such as the loop item that the row belongs to. It may
+    # contain the task's data, and is never displayed. NULL in the rows of earlier releases.
+    details = JSONTextField(null=True)
+
     class Meta:
         verbose_name = _("step")
         verbose_name_plural = _("steps")

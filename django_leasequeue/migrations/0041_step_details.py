@@ -1,0 +1,17 @@
+import django_leasequeue.fields
+from django.db import migrations
+
+
+class Migration(migrations.Migration):
+
+    dependencies = [
+        ('leasequeue', '0040_share_index'),
+    ]
+
+    operations = [
+        migrations.AddField(
+            model_name='step',
+            name='details',
+            field=django_leasequeue.fields.JSONTextField(null=True),
+        ),
+    ]
