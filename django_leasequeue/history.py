@@ -455,6 +455,18 @@ def _describe_job_release(data: dict[str, Any]) -> str:
             message_template = _(
                 "Released by %(worker)s, which could not confirm its lease."
             )
+        case events.PROCESS_REPLACED:
+            message_template = _(
+                "Released by %(worker)s, to continue in a new process."
+            )
+        case events.ISOLATION:
+            message_template = _(
+                "Released by %(worker)s, to free the process after a crash."
+            )
+        case events.TIMEOUT_NEAR:
+            message_template = _(
+                "Released by %(worker)s before its time limit, to continue in a new run."
+            )
         case events.RELEASED_MANUALLY if data.get("by"):
             message_template = _("Released from its worker by %(by)s.")
         case events.RELEASED_MANUALLY:

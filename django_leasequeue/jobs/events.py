@@ -52,6 +52,10 @@ OTHER_JOB_TIMED_OUT = "neighbour_timeout"
 WORKER_STALLED = "worker_stalled"
 LEASE_LOST = "lease_lost"
 RELEASED_MANUALLY = "by_hand"
+# A loop releases its own job between two items for these reasons.
+PROCESS_REPLACED = "process_replaced"
+ISOLATION = "isolation"
+TIMEOUT_NEAR = "timeout_near"
 
 
 def build_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:

@@ -88,6 +88,8 @@ class JobContext(DjangoContext):
     # This and the following attributes are for the worker only. Most runs never change
     # them, so their defaults are set on the class.
     on_progress: Callable[[str], None] = staticmethod(_discard_progress)
+    #: Internal: returns why a loop should release its job to vacate this process, or None.
+    get_release_reason: Callable[[], str | None] = staticmethod(lambda: None)
     #: Internal: the store that reads and records the job's steps.
     step_store: Any = None
     #: Internal: the alias of the job's database, or None to use the router.

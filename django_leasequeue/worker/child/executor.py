@@ -94,6 +94,8 @@ class Executor:
             reachability,
         )
         self._is_stopping = lambda: stop.is_requested
+        # The worker loop sets this. See JobContext.get_release_reason.
+        self.get_release_reason: Callable[[], str | None] = lambda: None
         self._tracer = conf.tracer
         self.run_counter = RunCounter(options.database)
         self._progress_writer = ProgressWriter(options.database)
@@ -373,6 +375,7 @@ class Executor:
         context = JobContext(job, task, self._is_stopping, limit)
         context.step_store, context.database = self._step_store, self._database
         context.on_interrupt = self.timeout_policy.handle_interrupt
+        context.get_release_reason = self.get_release_reason
         run = Run(job, task, context, received_at)
         if (task and task.takes_context) or middleware.load_middleware():
             # Set on_progress only if the task or middleware can use it: it creates a

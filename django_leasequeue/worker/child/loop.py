@@ -14,6 +14,7 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
+from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
@@ -101,6 +102,7 @@ class WorkerLoop:
         self._executor = Executor(
             options, link, held_runs, stop, wakeup.wake, reachability, thread_pool_class
         )
+        self._executor.get_release_reason = self._get_release_reason
         self.thread_pool = self._executor.thread_pool
         self._usage_reporter = UsageReporter(
             self._executor.measure_usage, link.report_usage
@@ -166,6 +168,23 @@ class WorkerLoop:
         The watchdog thread calls this.
         """
         self._executor.recover_from_stall(stalled)
+
+    def _get_release_reason(self) -> str | None:
+        """Return why jobs in context.each() should vacate this process, or None.
+
+        The jobs' own threads call this.
+        """
+        options = self._options
+        if self._jobs_until_stop == 0 and not self._supervisor_link.is_supervised:
+            return None  # This worker wouldn't claim the job again.
+        # With --max-jobs 1, claiming the job would retire the next process as well.
+        if self._stop_state.process_replacement_reason and (
+            options.max_jobs != 1 or options.max_memory is not None
+        ):
+            return events.PROCESS_REPLACED
+        if self._isolation_policy.should_claim_isolated_job(held_job_count=1) is None:
+            return events.ISOLATION
+        return None
 
     def _run_jobs_and_shut_down(self, stall_watch: ThreadWatch) -> int:
         self._executor.run_counter.start()
