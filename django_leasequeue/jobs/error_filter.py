@@ -27,7 +27,13 @@ from django_leasequeue.jobs.causes import get_last_error
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import Status
 from django_leasequeue.steps.reports import has_open_steps_expression
-from django_leasequeue.tasks.error_places import Place, find_chained_class, find_place
+from django_leasequeue.tasks.error_places import (
+    GROUP_CLASS_PATHS,
+    Place,
+    find_chained_class,
+    find_first_member,
+    find_place,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -50,6 +56,8 @@ class StoredError:
     message: str
     traceback: str
     at: datetime | None
+    # The class of the exception group that the task raised this error in.
+    group_class: str = ""
 
     @classmethod
     def from_entry(cls, task: str, entry: object) -> StoredError:
@@ -61,12 +69,16 @@ class StoredError:
         if name == _RETRY_CLASS_PATH:
             # Retry says nothing about the cause. Each retry of a Celery task raises it.
             name = find_chained_class(traceback) or name
-        return cls(task, name, error["message"], traceback, _parse_time(error["at"]))
+        at = _parse_time(error["at"])
+        if name in GROUP_CLASS_PATHS and (member := find_first_member(traceback)):
+            return cls(task, *member, traceback, at, group_class=name)
+        return cls(task, name, error["message"], traceback, at)
 
     @cached_property
     def place(self) -> Place | None:
         """Where in the project's code the error occurred, or None if that is unknown."""
-        return find_place(self.task, self.exception_class, self.message, self.traceback)
+        message = "" if self.group_class else self.message
+        return find_place(self.task, self.exception_class, message, self.traceback)
 
     @cached_property
     def cause_id(self) -> str:
@@ -200,6 +212,7 @@ class ErrorFilter:
             and (
                 not self.error
                 or f".{error.exception_class}".endswith(f".{self.error}")
+                or f".{error.group_class}".endswith(f".{self.error}")
                 or (len(self.error) == CAUSE_ID_LENGTH and self.error == error.cause_id)
             )
         )

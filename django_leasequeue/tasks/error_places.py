@@ -19,10 +19,12 @@ from django_leasequeue.tasks.tracebacks import (
     TRACEBACK_HEADER,
 )
 
+# Unlike a project's own subclasses, these classes say nothing about an error.
+GROUP_CLASS_PATHS = ("builtins.ExceptionGroup", "builtins.BaseExceptionGroup")
 _SEPARATOR_RE = re.compile(f"({CAUSE_SEPARATOR}|{CONTEXT_SEPARATOR})")
 # Only the indented lines directly below the header are frames. A message may quote some too.
 _STACK_RE = re.compile(rf"{re.escape(TRACEBACK_HEADER)}(?:  .*\n)*")
-_LAST_LINE_RE = re.compile(rf"(?:{_STACK_RE.pattern})?([\w.<>]+)[:\n]")
+_LAST_LINE_RE = re.compile(rf"(?:{_STACK_RE.pattern})?([\w.<>]+)(?:: ?(.*)|\n)")
 _FRAME_RE = re.compile(r'^  File "(.+)", line (\d{1,9}), in (.+)$', re.MULTILINE)
 _FIRST_MEMBER_RE = re.compile(r"^  ---- 1 of \d+ ----\n((?:  (?!----).*\n)*)", re.M)
 _CUT_RE = re.compile(r"… \([\d,]+ characters cut\) …")
@@ -80,6 +82,20 @@ def find_chained_class(traceback: str) -> str:
         return ""
     last_line = _LAST_LINE_RE.match(earlier[-2])
     return last_line[1] if last_line else ""
+
+
+def find_first_member(traceback: str) -> tuple[str, str] | None:
+    """Return the class and the message's first line for the first member of the last group."""
+    # A cut is not repaired, since that would separate a member from its last line.
+    for text in reversed(_SEPARATOR_RE.split(traceback)):
+        if member := _FIRST_MEMBER_RE.search(text):
+            raised = _SEPARATOR_RE.split(re.sub("(?m)^  ", "", member[1]))[-1]
+            if not (line := _LAST_LINE_RE.match(raised)):
+                return None
+            if line[1] in GROUP_CLASS_PATHS:
+                return find_first_member(raised)
+            return line[1], line[2] or ""
+    return None
 
 
 def _repair_cut(traceback: str) -> str:

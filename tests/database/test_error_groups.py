@@ -9,6 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db.models import QuerySet
 
+from django_leasequeue import Retry
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.management import job_actions
 from django_leasequeue.models import Dependency, Job, KnownError, Tally
@@ -165,9 +166,37 @@ def test_errors_of_real_runs():
     } == {
         ("builtins.ZeroDivisionError", "divide", 2),
         ("builtins.ValueError", "work", 1),
-        ("builtins.ExceptionGroup", "divide", 1),
+        ("builtins.ZeroDivisionError", "divide", 1),
     }
     assert "rejected [hidden]" in [cause["message"] for cause in found]
+
+
+@pytest.mark.parametrize("shape", ["plain", "nested", "retry", "cut"])
+def test_members_of_exception_groups_are_separate_causes(shape):
+    def catch(is_down):
+        try:
+            error = ConnectionError("no route") if is_down else KeyError()
+            raise error from ValueError("inner")
+        except Exception as error:
+            for _ in range(9 if shape == "cut" else 0):
+                error.__cause__.add_note("long " * 190)
+            return error
+
+    def work(is_down):
+        group = ExceptionGroup("all", [catch(is_down) for _ in range(3)])
+        if shape == "retry":
+            raise Retry from group
+        raise ExceptionGroup("outer", [group]) if shape == "nested" else group
+
+    with temporary_task(work, name="work") as task:
+        down, other = (task.dispatch(is_down).job.pk for is_down in (True, False))
+        run_jobs(raises=False)
+        assert {(c["exception_class"], c["message"]) for c in causes()} == {
+            ("builtins.ConnectionError", "no route"),
+            ("builtins.KeyError", ""),
+        }
+        assert listed("--error", "ConnectionError") == [down]
+        assert sorted(listed("--error", "ExceptionGroup")) == [down, other]
 
 
 def test_lower_bounds_are_marked(monkeypatch):

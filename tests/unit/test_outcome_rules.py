@@ -19,6 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.backoff import Fixed
+from django_leasequeue.exceptions import UnsupportedResult
 from django_leasequeue.jobs.error_list import append_error
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -437,6 +438,26 @@ def test_external_cancel_inside_a_task_group_cancels_the_job():
 
     options = {"takes_context": True}
     assert arun(task, job=job, context=context, options=options) == Cancelled()
+
+
+@pytest.mark.parametrize(
+    ("retry_on", "discard_on", "members", "kind"),
+    [
+        ((OSError,), (), [ConnectionError(), TimeoutError()], RetryLater),
+        ((OSError,), (), [ConnectionError(), KeyError()], Failed),
+        ((), (KeyError,), [ConnectionError()], RetryLater),
+        ((), (KeyError,), [ConnectionError(), KeyError()], Failed),
+        ((Exception,), (KeyError,), [KeyError()], Failed),
+        ((ExceptionGroup,), (), [KeyError()], RetryLater),
+        ((OSError,), (ExceptionGroup,), [OSError()], Failed),
+        ((), (), [OSError(), UnsupportedResult("a set")], Failed),
+    ],
+)
+def test_group_is_retried_if_all_members_are(retry_on, discard_on, members, kind):
+    options = {"retry_on": retry_on, "discard_on": discard_on}
+    group = ExceptionGroup("inner", members)
+    for error in (group, ExceptionGroup("outer", [group])):
+        assert type(run(raising(error), max_attempts=5, options=options)) is kind
 
 
 def test_discard_on_fails_the_job_at_once():

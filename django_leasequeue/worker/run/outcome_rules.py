@@ -22,7 +22,7 @@ The first matching rule applies:
 
 After a failed attempt, the job is retried with backoff if it has attempts left. If an
 exception group contains an exception such as Retry or Cancel, the rule for that
-exception applies.
+exception applies. Otherwise a group is retried only if each of its members would be.
 """
 
 from collections.abc import Iterator
@@ -90,6 +90,7 @@ _CONTROL_FLOW_EXCEPTIONS = (
     JobCancelled,
     Cancel,
     Discard,
+    UnsupportedResult,
     SignalTimeout,
     Snooze,
     Retry,
@@ -159,11 +160,27 @@ def get_outcome_for_exception(
             return retry_outcome(job, task, error, delay)
         case Discard() | UnsupportedResult() | SignalTimeout():
             return permanent_failure_outcome(job, error)
-    if isinstance(error, task.discard_on):
-        return permanent_failure_outcome(job, error)
-    if task.retry_on and not isinstance(error, task.retry_on):
+    if not _is_retryable(error, task.retry_on, task.discard_on):
         return permanent_failure_outcome(job, error)
     return failed_attempt_outcome(job, task, error)
+
+
+def _is_retryable(
+    error: BaseException,
+    retry_on: tuple[type[BaseException], ...],
+    discard_on: tuple[type[BaseException], ...],
+) -> bool:
+    """Return whether the options allow a retry of an error, or of all members of a group."""
+    if isinstance(error, discard_on):
+        return False
+    is_listed = not retry_on or isinstance(error, retry_on)
+    if not isinstance(error, BaseExceptionGroup):
+        return is_listed
+    # Listing a group's own class in `retry_on` covers all its members.
+    return all(
+        _is_retryable(member, () if is_listed else retry_on, discard_on)
+        for member in error.exceptions
+    )
 
 
 def _warn_unless_suspension_propagated(
