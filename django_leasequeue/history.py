@@ -360,7 +360,10 @@ def _iter_stored_events(job: Job) -> Iterator[Event]:
             )
         elif kind in _get_message_templates():
             plain, with_name = _get_message_templates()[kind]
-            if kind == events.RETRIED and data.get("resumed"):
+            if kind == events.RETRIED and data.get("kept_steps"):
+                plain = _("Resumed with its workflow, keeping its steps.")
+                with_name = _("Resumed with its workflow by %(by)s, keeping its steps.")
+            elif kind == events.RETRIED and data.get("resumed"):
                 plain = _("Resumed with its workflow, for a new round of attempts.")
                 with_name = _(
                     "Resumed with its workflow by %(by)s, for a new round of attempts."

@@ -43,6 +43,11 @@ from django_leasequeue.jobs.resume import resume
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status
+from django_leasequeue.steps.resuming import (
+    list_completed_step_names,
+    list_jobs_with_steps,
+)
+from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
 from django_leasequeue.workflows.dependencies import get_cancelled_dependent_ids
@@ -95,12 +100,12 @@ class JobResumeAdmin(JobActionsAdmin):
             return buttons
         rows = _get_job_table()
         workflow = Workflow(rows, rows.filter(pk=job.pk), BUTTON_READ_LIMIT)
-        # For a job without a workflow, "Retry" does the same.
-        if len(workflow.jobs) > 1 and _has_jobs_to_retry(workflow):
-            url = reverse(
-                f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk]
-            )
-            buttons.insert(0, {"label": RESUME_ACTION.label, "url": url})
+        url = reverse(f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk])
+        if len(workflow.jobs) > 1:
+            if _has_jobs_to_retry(workflow):
+                buttons.insert(0, {"label": RESUME_ACTION.label, "url": url})
+        elif job.status == Status.FAILED and _has_state_to_keep(job):
+            buttons.insert(0, {"label": _("Continue"), "url": url})
         return buttons
 
     def get_group_resume_url(
@@ -129,16 +134,20 @@ class JobResumeAdmin(JobActionsAdmin):
         ids: list[int],
         job: Job | None,
     ) -> dict[str, Any]:
-        """Warn if a retry would leave followers cancelled, and offer to resume instead."""
+        """Warn if a retry would repeat steps or leave followers cancelled, and offer to resume."""
         if job_action is not RETRY_ACTION:
             return {}
         limit = MAX_REPORTED_CANCELLED_JOBS
         count = len(get_cancelled_dependent_ids(_get_job_table(), ids, limit))
-        if not count:
-            return {}
+        with_steps = list_jobs_with_steps(_get_job_table(), ids)
+        failed = db.filter_by_ids(_get_job_table(), with_steps, status=Status.FAILED)
         context: dict[str, Any] = {
-            "cancelled_followers": display.format_count(count, count == limit)
+            "cancelled_followers": count
+            and display.format_count(count, count == limit),
+            "repeated": self._describe_repeated_steps(request, with_steps),
         }
+        if not (count or failed.exists()):
+            return context
         if job is not None:
             context["resume_url"] = reverse(
                 f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk]
@@ -151,6 +160,18 @@ class JobResumeAdmin(JobActionsAdmin):
                 for value in request.POST.getlist(name)
             ]
         return context
+
+    def _describe_repeated_steps(
+        self, request: HttpRequest, ids: list[int]
+    ) -> dict[str, Any] | None:
+        """Return the context of job/repeated_steps.html for these jobs, which have steps."""
+        if not ids:
+            return None
+        limit, names = MAX_ITEMS_IN_SUMMARY, []
+        # A step's name may contain the task's data.
+        if self.has_see_arguments_permission(request):
+            names = list_completed_step_names(_get_job_table(), ids[:limit], limit)
+        return {"jobs": _summarize_ids(ids), "names": names}
 
     # --- Views
 
@@ -240,6 +261,8 @@ class JobResumeAdmin(JobActionsAdmin):
             "is_too_large": workflow.is_truncated,
             **extra_context,
         }
+        if len(workflow.jobs) == 1:
+            context["title"] = _("Continue job?")
         if not workflow.is_truncated:
             visible = self._get_visible_ids(request, workflow)
             plan = workflow.plan(only=visible)
@@ -259,6 +282,9 @@ class JobResumeAdmin(JobActionsAdmin):
                     [pk for _kind, ids in kinds[MAX_TABLE_ROWS:] for pk in ids]
                 ),
                 "retry_count": len(plan.to_retry),
+                "repeated": self._describe_repeated_steps(
+                    request, list_jobs_with_steps(workflow.rows, plan.to_retry)
+                ),
                 "warnings": [
                     (_(text), _summarize_ids(ids)) for text, ids in warnings.items()
                 ],
@@ -282,6 +308,8 @@ class JobResumeAdmin(JobActionsAdmin):
     def _resume_confirmed_jobs(self, request: HttpRequest) -> None:
         """Resume the jobs in the confirmation form, log the changes, and show the result."""
         ids = parse_job_ids(request.POST.get("jobs", ""), MAX_WORKFLOW_ROWS)
+        # The form of an earlier release has neither field, and promises to start over.
+        keep_steps = "keep_steps" in request.POST and "start_over" not in request.POST
         rows = _get_job_table()
         try:
             # The confirmed jobs lead to all the others that matter, without stopping at
@@ -290,7 +318,7 @@ class JobResumeAdmin(JobActionsAdmin):
             visible = self._get_visible_ids(request, workflow)
             plan = workflow.plan(only=visible.intersection(ids))
             with dispatched_by(get_admin_user_label(request)):
-                result = resume(workflow, plan)
+                result = resume(workflow, plan, keep_steps)
         except DatabaseError:
             if connections[rows.db].in_atomic_block:
                 raise
@@ -318,6 +346,14 @@ def _has_jobs_to_retry(workflow: Workflow) -> bool:
     if workflow.is_truncated:
         return bool(workflow.get_resumable_ids())
     return bool(workflow.plan().to_retry)
+
+
+def _has_state_to_keep(job: Job) -> bool:
+    """Return whether the job has steps, or its task may have used the idempotency key."""
+    task = registry.find(job.task)
+    if task is not None and task.takes_context:
+        return True
+    return bool(list_jobs_with_steps(_get_job_table(), [job.pk]))
 
 
 def _summarize_ids(ids: Collection[int]) -> dict[str, Any] | None:

@@ -41,8 +41,14 @@ def add_repeat_count_to_error(entry: ErrorEntry, round: int) -> ErrorEntry:
 
 def count_consecutive_errors(errors: object, entry: ErrorEntry) -> int:
     """Return how many times in a row the error in `entry` occurred at the end of `errors`."""
-    last = errors[-1] if isinstance(errors, list) and errors else {}
+    last = get_last_entry(errors)
     return last["times"] if _is_same_error(last, entry) else 0
+
+
+def get_last_entry(errors: object) -> ErrorEntry:
+    """Return the newest entry of `errors`, or {} if there is none or it is malformed."""
+    last = errors[-1] if isinstance(errors, list) and errors else None
+    return last if isinstance(last, dict) else {}
 
 
 def _is_same_error(last: object, entry: ErrorEntry) -> bool:

@@ -32,7 +32,8 @@ CANCELLED = "cancelled"
 CANCEL_REQUESTED = "cancel_requested"
 SUPERSEDED = "superseded"
 EXPIRED = "expired"
-# The event has the key "resumed" if resume() retried the job.
+# The event has the key "resumed" if resume() retried the job, and also "kept_steps" if the
+# job continued in its round.
 RETRIED = "retried"
 MADE_DUE = "made_due"
 # The job was sent a signal. The event records the `name`; the value is in the job's steps.
@@ -159,6 +160,15 @@ def get_result_not_stored_reason(events: str | None, round: int) -> str:
         if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
             return str(entry.get("reason", ""))
     return ""
+
+
+def get_last_retry_time(events: str | None) -> datetime | None:
+    """Return when the job was last manually retried or resumed, or None if no event says so."""
+    retries = [entry for entry in parse_events(events) if entry["kind"] == RETRIED]
+    try:
+        return datetime.fromisoformat(retries[-1]["at"])
+    except (LookupError, TypeError, ValueError):
+        return None
 
 
 def had_stalled_worker(events: str | None) -> bool:

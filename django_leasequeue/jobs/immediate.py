@@ -6,14 +6,11 @@ tests, which may never commit, and is implemented in testing/eager.py.
 
 from __future__ import annotations
 
-import sys
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from types import FrameType
 from typing import TYPE_CHECKING
 
 from django.core.exceptions import ObjectDoesNotExist
@@ -21,6 +18,7 @@ from django.db import connections, transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
@@ -84,20 +82,11 @@ def suppress_test_case_warning() -> Iterator[None]:
 
 
 def _warn_that_job_does_not_run() -> None:
-    # Attribute the warning to the line that dispatched the job.
-    frame: FrameType | None = sys._getframe()
-    stacklevel = 1
-    while frame and frame.f_globals.get("__name__", "").startswith(
-        ("django_leasequeue.", "django.", "django_tasks.")
-    ):
-        frame, stacklevel = frame.f_back, stacklevel + 1
-    warnings.warn(
+    warn_at_caller(
         "LEASEQUEUE['IMMEDIATE'] = True runs a job when its transaction commits, but this "
         "test's transaction never commits, so the job stays pending. In your tests, set "
         "IMMEDIATE to 'eager' to run each job when it is dispatched, or set it to False and "
-        "call django_leasequeue.testing.run_jobs().",
-        RuntimeWarning,
-        stacklevel=stacklevel,
+        "call django_leasequeue.testing.run_jobs()."
     )
 
 

@@ -13,20 +13,27 @@ from __future__ import annotations
 
 import random
 import time
-from collections import Counter, defaultdict
-from functools import partial, reduce
-from operator import or_
+from collections import Counter
+from collections.abc import Collection
+from functools import partial
 from typing import NamedTuple
 
 from django.db import connections
 
 from django_leasequeue import clock, db
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.workflows import groups
-from django_leasequeue.workflows.resume_plan import ResumePlan, State, Workflow
+from django_leasequeue.workflows.resume_plan import (
+    JOB_COLUMNS,
+    ResumePlan,
+    State,
+    Workflow,
+    WorkflowJob,
+)
 
 # How long to poll locked jobs. A worker that cancels followers locks them briefly, and
 # two simultaneous resumes may each lock a part of the workflow.
@@ -56,7 +63,18 @@ class ResumeResult(NamedTuple):
     gone: set[int]
 
 
-def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
+def warn_about_discarded_steps(ids: list[int]) -> None:
+    """Warn the caller of resume() that these jobs, if any, are about to lose their steps."""
+    if ids:
+        others = f" and {len(ids) - 1} more" if ids[1:] else ""
+        warn_at_caller(
+            f"resume() repeats the completed steps, loops and waits of job {ids[0]}{others}. "
+            "Pass keep_steps=True to continue from the failure, or keep_steps=False to start "
+            "over without this warning."
+        )
+
+
+def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResult:
     """Carry out a plan, and return a ResumeResult.
 
     Only the jobs in `plan.to_retry` and `plan.waiting` can change.
@@ -65,9 +83,9 @@ def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
     result = ResumeResult(
         set(), set(plan.cannot_start), set(plan.left_cancelled), {}, set(), set()
     )
-    # A job that has failed again since the plan was made is in a later round.
-    failed_rounds = {
-        pk: workflow.jobs[pk].round
+    # A job that has failed again since the plan was made has another version.
+    failed_versions = {
+        pk: workflow.jobs[pk].version
         for pk in plan.to_retry & workflow.get_ids_in_state(State.FAILED)
     }
     remaining, followers = plan.to_retry | plan.waiting, set[int]()
@@ -75,7 +93,7 @@ def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
     deadline, is_stalled = None, False
     while remaining:
         current = db.retry_transient(
-            rows.db, RETRY_SECONDS, _plan_again, workflow, remaining, failed_rounds
+            rows.db, RETRY_SECONDS, _plan_again, workflow, remaining, failed_versions
         )
         result.cannot_start.update(current.cannot_start)
         result = result._replace(left_cancelled=current.left_cancelled)
@@ -88,7 +106,10 @@ def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
                 break
             time.sleep(random.uniform(0.05, 0.15))
         part = retry.retry(
-            _select(workflow, current.to_retry), followers, is_resume=True
+            _UnchangedJobs(workflow, current.to_retry),
+            followers,
+            is_resume=True,
+            keep_steps=keep_steps,
         )
         log_job_changes(rows.db, retried=part.retried)
         result.retried.update(part.retried)
@@ -103,37 +124,46 @@ def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
     result.cannot_start.difference_update(result.retried)
     if plan.waiting and not db.reads_see_latest_commits(connections[rows.db]):
         # The caller's snapshot doesn't show followers that were cancelled since it began.
-        db.on_commit(partial(_resume_followers, workflow, remaining), using=rows.db)
+        db.on_commit(
+            partial(_resume_followers, workflow, remaining, keep_steps), using=rows.db
+        )
     if followers:
         groups.unblock_dependent_jobs_on_commit(rows, waiting=followers)
     return result
 
 
-def _select(workflow: Workflow, ids: set[int]) -> JobSelection:
-    """Select those of these finished jobs that nobody has retried since they were read."""
-    ids_by_round = defaultdict(list)
-    for pk in ids:
-        ids_by_round[workflow.jobs[pk].round].append(pk)
-    parts = (
-        db.filter_by_ids(workflow.rows, same_round, round=round)
-        for round, same_round in ids_by_round.items()
-    )
-    return JobSelection(workflow.rows, reduce(or_, parts))
+class _UnchangedJobs(JobSelection):
+    """Selects those of a workflow's jobs that nobody has retried since they were read."""
+
+    def __init__(self, workflow: Workflow, ids: set[int]) -> None:
+        super().__init__(workflow.rows, db.filter_by_ids(workflow.rows, ids))
+        self._jobs = workflow.jobs
+
+    def find_ids_no_longer_matching(
+        self, ids: Collection[int], *, locked: bool = False
+    ) -> set[int]:
+        read = db.lock_rows if locked and not self._sees_latest_commits else list
+        jobs = db.filter_by_ids(self.rows, ids).order_by()
+        return {
+            pk
+            for pk, *values in read(jobs.values_list("pk", *JOB_COLUMNS))
+            if WorkflowJob.from_columns(values) != self._jobs[pk]
+        }
 
 
 def _plan_again(
-    workflow: Workflow, ids: set[int], failed_rounds: dict[int, int]
+    workflow: Workflow, ids: set[int], failed_versions: dict[int, int]
 ) -> ResumePlan:
     """Read the workflow's jobs again, and plan the retry of those in `ids` that still need it."""
     workflow.refresh()
     failed_since = {
         pk
         for pk in workflow.get_ids_in_state(State.FAILED)
-        if failed_rounds.get(pk) != workflow.jobs[pk].round
+        if failed_versions.get(pk) != workflow.jobs[pk].version
     }
     return workflow.plan(only=ids - failed_since)
 
 
-def _resume_followers(workflow: Workflow, ids: set[int]) -> None:
+def _resume_followers(workflow: Workflow, ids: set[int], keep_steps: bool) -> None:
     """Retry the jobs in `ids` that are now cancelled for a predecessor."""
-    resume(workflow, _plan_again(workflow, ids, failed_rounds={}))
+    resume(workflow, _plan_again(workflow, ids, failed_versions={}), keep_steps)

@@ -20,8 +20,8 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db.models import QuerySet
-from django.db.models.functions import Greatest
+from django.db.models import QuerySet, TextField
+from django.db.models.functions import Cast, Greatest
 
 from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
@@ -36,10 +36,12 @@ from django_leasequeue.jobs.batching import (
 )
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
+from django_leasequeue.jobs.error_list import get_last_entry
 from django_leasequeue.jobs.retry_order import DependencyNode, RetryPlan
 from django_leasequeue.jobs.row_updates import build_restart_columns
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.steps.resuming import delete_fatal_timeouts
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
@@ -98,10 +100,15 @@ class _RetryRequest(NamedTuple):
     selection: JobSelection
     followers: set[int]
     is_resume: bool
+    keep_steps: bool
 
 
 def retry(
-    selection: JobSelection, followers: set[int], *, is_resume: bool = False
+    selection: JobSelection,
+    followers: set[int],
+    *,
+    is_resume: bool = False,
+    keep_steps: bool = False,
 ) -> RetryResult:
     """Make the selected finished jobs pending again, with fresh attempts. Return a RetryResult.
 
@@ -110,9 +117,10 @@ def retry(
 
     A retried job that depends on other jobs waits for them again. Its id is added to
     the `followers` set. With `is_resume`, a job that isn't due yet keeps its `run_at`,
-    and each job's event records the resume.
+    and each job's event records the resume. With `keep_steps`, the jobs continue instead
+    of starting over.
     """
-    request = _RetryRequest(selection, followers, is_resume)
+    request = _RetryRequest(selection, followers, is_resume, keep_steps)
     result = _retry_in_order(request, selection.ids)
     for batch in sorted_id_batches(
         result.unfinished.intersection(selection.ids_with_expiry)
@@ -171,7 +179,7 @@ def _retry_batch(
 
     `ids` must list predecessors before the jobs that depend on them.
     """
-    selection, followers, is_resume = request
+    selection, followers = request.selection, request.followers
     rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
     # Don't modify `skipped_before`, because this transaction may be rolled back and retried.
     skipped = ChainMap({}, skipped_before)
@@ -204,9 +212,7 @@ def _retry_batch(
             else:
                 (result.unfinished if pk in statuses else result.gone).add(pk)
         if result.retried:
-            db.filter_by_ids(rows, result.retried, **_FINISHED_FILTER).update(
-                **_build_retry_columns(locked[0][-1], is_resume)
-            )
+            _make_pending(request, result.retried, now=locked[0][-1])
         waiting = result.retried & plan.predecessors_by_job_id.keys()
         dependencies.block_retried_dependent_jobs(rows, waiting)
         followers.update(waiting)
@@ -242,9 +248,35 @@ def _record_skipped_job(
         result.busy.add(pk)
 
 
-def _build_retry_columns(now: datetime, is_resume: bool) -> JobColumns:
+def _make_pending(
+    request: _RetryRequest, ids: set[int], now: datetime, **extra_columns: Any
+) -> None:
+    """Make these finished jobs pending. Lock their rows first."""
+    rows = request.selection.rows
+    if request.keep_steps:
+        delete_fatal_timeouts(rows, ids)
+        _end_error_repeats(rows, ids)
+    db.filter_by_ids(rows, ids, **_FINISHED_FILTER).update(
+        **extra_columns, **_build_retry_columns(request, now)
+    )
+
+
+def _end_error_repeats(rows: QuerySet[Job], ids: set[int]) -> None:
+    """Keep each job's next error from counting as a repeat of its last, as a new round would."""
+    jobs = (
+        db.filter_by_ids(rows, ids).order_by().alias(text=Cast("errors", TextField()))
+    )
+    for pk, errors in jobs.filter(text__contains='"times"').values_list("pk", "errors"):
+        if "times" in (last := get_last_entry(errors)):
+            last["round"] = None
+            db.filter_by_ids(rows, [pk]).update(errors=errors)
+
+
+def _build_retry_columns(request: _RetryRequest, now: datetime) -> JobColumns:
     restart = build_restart_columns()
-    if is_resume:
+    if request.keep_steps:
+        del restart["round"], restart["progress"]
+    if request.is_resume:
         # A follower that was dispatched for a later time must not start early.
         restart["run_at"] = Greatest(
             "run_at", db.DatabaseNow(), output_field=UTCDateTimeField()
@@ -252,7 +284,10 @@ def _build_retry_columns(now: datetime, is_resume: bool) -> JobColumns:
     return {
         **restart,
         **events.build_user_event_update(
-            events.RETRIED, now, resumed=is_resume or None
+            events.RETRIED,
+            now,
+            resumed=request.is_resume or None,
+            kept_steps=request.keep_steps or None,
         ),
         # Recompute `blocked`, because release 0.1.0 sets it to 0 on cancel even for a
         # job with limits.
@@ -303,7 +338,7 @@ def _reacquire_dedup_id_and_retry(
     rows: QuerySet[Job], pk: int, request: _RetryRequest
 ) -> DedupAcquireResult:
     """Reacquire the job's dedup id and retry it, or return the job that now holds the id."""
-    selection, followers, is_resume = request
+    selection, followers = request.selection, request.followers
     job_row = db.filter_by_ids(rows, [pk], **_FINISHED_FILTER)
     columns = (
         "pk",
@@ -325,7 +360,7 @@ def _reacquire_dedup_id_and_retry(
         if takeover_status is not DedupAcquireStatus.ACQUIRED:
             return takeover_status, holder
         regained = dedup.get_values_to_restore_dedup_id()
-    job_row.update(**regained, **_build_retry_columns(now, is_resume))
+    _make_pending(request, {pk}, now, **regained)
     if follows:
         dependencies.block_retried_dependent_jobs(rows, {pk})
         followers.add(pk)

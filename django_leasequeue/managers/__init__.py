@@ -51,6 +51,7 @@ from django_leasequeue.private_api.querysets import (
 )
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.steps.resuming import list_jobs_with_steps
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
     DISPATCH_OPTION_NAMES,
@@ -67,7 +68,7 @@ from django_leasequeue.tasks.series import prepare_batch
 from django_leasequeue.validation import check_boolean, check_integer
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.after import resolve_batch_dependencies
-from django_leasequeue.workflows.resume_plan import Workflow
+from django_leasequeue.workflows.resume_plan import ResumePlan, Workflow
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -293,7 +294,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         return await sync_to_async(self.retry)()
 
     @queryset_only
-    def resume(self) -> ResumeResult:
+    def resume(self, *, keep_steps: bool | None = None) -> ResumeResult:
         """Resume the workflows of the jobs in this queryset, whatever their status.
 
         This retries the failed jobs, with all followers that were cancelled for them,
@@ -301,19 +302,42 @@ class JobQuerySet(WorkerQuerySetMethods):
         that follow it, and of the failed or cancelled jobs that those wait for, with
         their workflows.
 
+        With `keep_steps=True`, the jobs continue where they failed: they keep their
+        steps, loop positions, signals, progress and idempotency keys. Otherwise they
+        start over. If that discards steps and `keep_steps` wasn't given, a
+        RuntimeWarning is issued before anything changes.
+
         Returns a ResumeResult that lists the retried jobs, and those that stay failed
         or cancelled by reason. Commits as retry() does. Available only on a queryset.
         """
-        self._reject_combined_queryset()
-        rows = self._get_unfiltered_queryset()
-        workflow = db.retry_transient(rows.db, RETRY_SECONDS, Workflow, rows, self)
-        plan = db.retry_transient(rows.db, RETRY_SECONDS, workflow.plan)
-        return resume.resume(workflow, plan)
+        workflow, plan, ids_to_warn_about = self._plan_resume(keep_steps)
+        resume.warn_about_discarded_steps(ids_to_warn_about)
+        return resume.resume(workflow, plan, bool(keep_steps))
 
     @queryset_only
-    async def aresume(self) -> ResumeResult:
+    async def aresume(self, *, keep_steps: bool | None = None) -> ResumeResult:
         """See resume()."""
-        return await sync_to_async(self.resume)()
+        workflow, plan, ids = await sync_to_async(self._plan_resume)(keep_steps)
+        # The other thread's stack doesn't contain the caller's line.
+        resume.warn_about_discarded_steps(ids)
+        return await sync_to_async(resume.resume)(workflow, plan, bool(keep_steps))
+
+    def _plan_resume(
+        self, keep_steps: bool | None
+    ) -> tuple[Workflow, ResumePlan, list[int]]:
+        """Return the workflow, its plan, and the jobs that would lose their steps unasked."""
+        if not isinstance(keep_steps, bool | None):
+            raise TypeError(f"keep_steps must be True or False, not {keep_steps!r}.")
+        self._reject_combined_queryset()
+        rows = self._get_unfiltered_queryset()
+
+        def read() -> tuple[Workflow, ResumePlan, list[int]]:
+            workflow = Workflow(rows, self)
+            plan = workflow.plan()
+            unasked = plan.to_retry if keep_steps is None else ()
+            return workflow, plan, list_jobs_with_steps(rows, unasked)
+
+        return db.retry_transient(rows.db, RETRY_SECONDS, read)
 
     @queryset_only
     def run_now(self) -> RunNowResult:

@@ -422,23 +422,28 @@ class Job(models.Model):
         await sync_to_async(self.retry)()
 
     @alters_data
-    def resume(self) -> ResumeResult:
+    def resume(self, *, keep_steps: bool | None = None) -> ResumeResult:
         """Resume this job's workflow, whatever the job's status. See `JobQuerySet.resume`.
 
         Returns a ResumeResult, which lists this job as `gone` if its row was removed.
         Otherwise refreshes the instance.
         """
-        result = self._get_single_job_queryset().resume()
+        result = self._get_single_job_queryset().resume(keep_steps=keep_steps)
+        return self._refresh_after_resume(result)
+
+    @alters_data
+    async def aresume(self, *, keep_steps: bool | None = None) -> ResumeResult:
+        """See resume()."""
+        job_row = await sync_to_async(self._get_single_job_queryset)()
+        result = await job_row.aresume(keep_steps=keep_steps)
+        return await sync_to_async(self._refresh_after_resume)(result)
+
+    def _refresh_after_resume(self, result: ResumeResult) -> ResumeResult:
         try:
             self.refresh_from_db()
         except self.DoesNotExist:
             result.gone.update({self.pk} - result.retried)
         return result
-
-    @alters_data
-    async def aresume(self) -> ResumeResult:
-        """See resume()."""
-        return await sync_to_async(self.resume)()
 
     @alters_data
     def signal(self, name: str, value: Any = None) -> bool:

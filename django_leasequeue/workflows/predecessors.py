@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db.models import Expression, ExpressionWrapper, F, QuerySet, TextField
+from django.db.models import Expression, ExpressionWrapper, F, Q, QuerySet, TextField
 
 from django_leasequeue.exceptions import JobGone, ResultNotStored, Snooze
 from django_leasequeue.fields import BrokenJSON, decode_json_column
@@ -99,8 +99,10 @@ def _get_group_members(
 ) -> QuerySet[Job, tuple[int, str, str, str | None]]:
     # The waiting job started only when the whole group had finished, so leave out
     # unfinished jobs: they must have joined later. The exception is a job that was
-    # restarted, for example by a manual retry, which raises its `round` above 1.
-    members = rows.filter(group=group).exclude(status__in=UNFINISHED_STATUSES, round=1)
+    # restarted, for example by a manual retry, which raises its `round` above 1, or
+    # that continues in its first round.
+    is_new = Q(round=1) & ~Q(events__contains='"kept_steps":true')
+    members = rows.filter(group=group).exclude(is_new, status__in=UNFINISHED_STATUSES)
     return members.order_by("pk").values_list(
         "pk", "status", "task", _select_as_text("result")
     )

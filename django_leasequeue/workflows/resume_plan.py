@@ -49,20 +49,21 @@ class State(Enum):
 
 _RESUMABLE_STATES = (State.FAILED, State.CANCELLED_FOR_PREDECESSOR)
 _UNSUCCESSFUL_STATES = (*_RESUMABLE_STATES, State.CANCELLED)
-_COLUMNS = ("status", "blocked", "events", "round", "claims", "group")
+JOB_COLUMNS = ("status", "blocked", "events", "round", "claims", "group")
 
 
 class WorkflowJob(NamedTuple):
     """The values of a job that decide whether it is resumed."""
 
     state: State
-    round: int
+    # Changes with every retry and resume, even one that keeps the job's round.
+    version: int
     has_run: bool
     group: str | None
 
     @classmethod
     def from_columns(cls, values: Iterable[Any]) -> WorkflowJob:
-        """Build a WorkflowJob from the values of _COLUMNS."""
+        """Build a WorkflowJob from the values of JOB_COLUMNS."""
         status, blocked, event_text, round, claims, group = values
         if status == Status.SUCCEEDED:
             state = State.SUCCEEDED
@@ -75,7 +76,7 @@ class WorkflowJob(NamedTuple):
             state = State.CANCELLED_FOR_PREDECESSOR
         else:
             state = State.CANCELLED
-        return cls(state, round, claims > 0, group)
+        return cls(state, hash((round, event_text)), claims > 0, group)
 
 
 class ResumePlan(NamedTuple):
@@ -132,7 +133,7 @@ class Workflow:
     # Reading
 
     def _read(self, selected: QuerySet[Job]) -> None:
-        self.selected_ids = self._add_jobs(self._fetch(selected, "pk", *_COLUMNS))
+        self.selected_ids = self._add_jobs(self._fetch(selected, "pk", *JOB_COLUMNS))
         searched_down, searched_up = set[DependencyNode](), set[DependencyNode]()
         roots = self.selected_ids
         # Finish one direction before turning around. The other direction then handles
@@ -165,7 +166,7 @@ class Workflow:
             ),
             *(table.filter(group__in=batch) for batch in _split_labels(groups)),
         ]
-        columns = ("job_id", *(f"job__{name}" for name in _COLUMNS))
+        columns = ("job_id", *(f"job__{name}" for name in JOB_COLUMNS))
         return set[int]().union(
             *(self._add_jobs(self._fetch(query, *columns)) for query in queries)
         )
@@ -177,7 +178,7 @@ class Workflow:
         table = dependencies.get_dependency_queryset(self.rows)
         columns = (
             *("job_id", "even_if_failed", "group", "predecessor_id"),
-            *(f"predecessor__{name}" for name in _COLUMNS),
+            *(f"predecessor__{name}" for name in JOB_COLUMNS),
         )
         found, groups = set[int](), set[str]()
         for id_batch in sorted_id_batches(ids):
@@ -200,7 +201,7 @@ class Workflow:
             ):
                 raise _LimitReached
             unsuccessful = members.exclude(status=Status.SUCCEEDED)
-            found |= self._add_jobs(self._fetch(unsuccessful, "pk", *_COLUMNS))
+            found |= self._add_jobs(self._fetch(unsuccessful, "pk", *JOB_COLUMNS))
         return found
 
     def _fetch(
@@ -221,7 +222,7 @@ class Workflow:
         return result
 
     def _add_jobs(self, job_rows: Iterable[tuple[Any, ...]]) -> set[int]:
-        """Remember the jobs in rows of (id, *_COLUMNS), and return their ids."""
+        """Remember the jobs in rows of (id, *JOB_COLUMNS), and return their ids."""
         ids = set()
         for pk, *values in job_rows:
             ids.add(pk)
@@ -233,7 +234,7 @@ class Workflow:
         """Read the jobs again that had not succeeded, and forget those that were removed."""
         for batch in sorted_id_batches(self.get_ids_without_success()):
             query = db.filter_by_ids(self.rows, batch).order_by()
-            job_rows = list(query.values_list("pk", *_COLUMNS))
+            job_rows = list(query.values_list("pk", *JOB_COLUMNS))
             for pk in batch:
                 del self.jobs[pk]
             self._add_jobs(job_rows)

@@ -13,6 +13,7 @@ from tests.admin.actions import grant_permissions, log_entries, request_action
 from tests.admin.pages import JOBS
 from tests.support.factories import JobFactory
 from tests.support.job_rows import capture_statements
+from tests.support.long_work import job_of, outcomes
 from tests.support.workflows import dispatch, finish, pks, select, spec, states
 
 GROUP_URL = f"{JOBS}group/resume/?label=a"
@@ -44,9 +45,9 @@ def listed_ids(html):
     return set(map(int, re.findall(r'/change/">(\d+)</a>', table)))
 
 
-def confirm(client, url, html):
+def confirm(client, url, html, **button):
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', html))
-    return client.post(url, fields, follow=True).text
+    return client.post(url, fields | button, follow=True).text
 
 
 @pytest.mark.parametrize("source", ["job", "group", "list"])
@@ -57,7 +58,7 @@ def test_confirm_and_resume(admin_client, broken, source):
     else:
         html = admin_client.get(url).text
     assert listed_ids(html) == pks(*broken[1:])
-    assert 'value="Resume: 3 jobs"' in html
+    assert 'value="Continue: 3 jobs"' in html
     [late] = dispatch(spec(after=broken[1]))
     Job.objects.start_after_groups()
     assert "3 jobs will be retried." in confirm(admin_client, url, html)
@@ -189,3 +190,51 @@ def test_successful_group_reports_its_cancelled_followers(admin_client, broken):
     assert "unsuccessful jobs outside this group (Cancelled: 2)." in top
     select(broken[1]).resume()
     assert "outside this group" not in admin_client.get(url).text
+
+
+@pytest.fixture
+def charged(db):
+    """Yield a job that fails after a step, and the list of that step's calls."""
+    charges = []
+
+    def fulfil(context):
+        context.step("charge <card>", charges.append, 1)
+        raise OSError
+
+    with job_of(fulfil, max_attempts=1) as job:
+        outcomes(raises=False)
+        yield job, charges
+
+
+@pytest.mark.parametrize(("button", "count"), [({}, 1), ({"start_over": "x"}, 2)])
+def test_single_job_continues_unless_told_to_start_over(
+    admin_client, charged, button, count
+):
+    job, charges = charged
+    page = admin_client.get(f"{JOBS}{job.pk}/change/")
+    assert page.context["job_actions"][0] == {
+        "label": "Continue",
+        "url": resume_url(job),
+    }
+    html = admin_client.get(resume_url(job)).text
+    assert html.index("Continue: 1 job") < html.index('name="start_over"')
+    confirm(admin_client, resume_url(job), html, **button)
+    assert outcomes(raises=False) == ["failed"]
+    assert len(charges) == count
+
+
+@pytest.mark.parametrize("status", ["failed", "succeeded"])
+def test_retry_says_which_steps_it_repeats(admin_client, charged, status):
+    job, _ = charged
+    select(job).update(status=status)
+    single = admin_client.get(f"{JOBS}{job.pk}/retry/").text
+    for html in single, request_action(admin_client, "retry", job):
+        assert "The completed steps include: charge &lt;card&gt;" in html
+        assert ("Continue instead" in html) == (status == "failed")
+
+
+def test_names_of_repeated_steps_need_permission(admin_client, charged, monkeypatch):
+    monkeypatch.setattr(JobAdmin, "has_see_arguments_permission", lambda *args: False)
+    html = admin_client.get(f"{JOBS}{charged[0].pk}/retry/").text
+    assert "Starting over repeats" in html
+    assert "&lt;card" not in html

@@ -95,15 +95,16 @@ def test_follower_is_unblocked_at_once_if_its_predecessor_has_succeeded_since(jo
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed"])
-def test_job_that_ran_after_another_resume_does_not_run_again(jobs, status):
+@pytest.mark.parametrize("keep_steps", [False, True])
+def test_job_that_ran_after_another_resume_does_not_run_again(jobs, status, keep_steps):
     Job.objects.start_after_groups()
-    with paused(resume, "_select") as pause, in_thread(jobs[-1].resume) as call:
+    with paused(resume, "_UnchangedJobs") as pause, in_thread(jobs[-1].resume) as call:
         pause.wait()
-        assert jobs[0].resume().retried == pks(*jobs)
+        assert jobs[0].resume(keep_steps=keep_steps).retried == pks(*jobs)
         finish(status, jobs[0])
         pause.resume()
         assert not call.result().retried
-    assert rounds(jobs) == [2, 2, 2]
+    assert rounds(jobs) == [1 if keep_steps else 2] * 3
 
 
 def test_simultaneous_resumes_start_one_round(jobs):

@@ -49,7 +49,7 @@ def test_workflow_finishes_after_one_resume():
         calls.clear()
         is_broken = False
         with dispatched_by("ann"):
-            assert len(last.resume().retried) == 2
+            assert len(last.resume(keep_steps=False).retried) == 2
         assert last.status == "pending"
         assert "Resumed with its workflow by ann" in " ".join(map(str, last.timeline()))
         run_jobs()

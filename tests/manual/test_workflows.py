@@ -45,7 +45,7 @@ def test_resume_in_the_admin(page, mailoutbox, admin_client):
         assert "Resume workflow" in admin_client.get(JOBS + path).text
     url = f"{JOBS}group/resume/?label=import:1"
     html = admin_client.get(url).text
-    assert '"Resume: 3 jobs"' in html
+    assert '"Continue: 3 jobs"' in html
     admin_client.post(
         url, dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', html))
     )

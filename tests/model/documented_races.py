@@ -217,7 +217,9 @@ class Replay:
             return (yield from self.resume(real, **arguments))
         if operation == "job_resume":
             name = arguments["job"]
-            result = yield from self.resume(real, [name])
+            result = yield from self.resume(
+                real, [name], arguments.get("keep_steps", False)
+            )
             if name not in self.model.jobs and name not in result.get("retried", ()):
                 result["gone"] = {name, *result.get("gone", ())}
             return result
@@ -330,11 +332,14 @@ class Replay:
             names_by_result["gone"] = gone
         return names_by_result
 
-    def resume(self, real, jobs):
+    def resume(self, real, jobs, keep_steps=False):
         """Resume workflows, including the followers that are cancelled during the call."""
         workflow = self.model._get_workflow(jobs)
         to_retry, result = self.model._plan_resume(workflow)
-        rounds = {job.name: job.round for job in self.model._get_jobs(to_retry)}
+        versions = {
+            job.name: (job.round, job.continuations)
+            for job in self.model._get_jobs(to_retry)
+        }
         waiting = [
             job.name for job in self.model._get_jobs(workflow) if job.awaits_jobs
         ]
@@ -343,7 +348,7 @@ class Replay:
         names = [
             job.name
             for job in self.jobs
-            if job.round == rounds.get(job.name)
+            if (job.round, job.continuations) == versions.get(job.name)
             or (job.name in waiting and job.cancelled_for_predecessor)
         ]
         if self.race_occurs(DocumentedRace.RESUME_SELECTS_FIRST):
@@ -353,7 +358,9 @@ class Replay:
                 sorted(still_startable.intersection(names)),
                 result | staying,
             )
-        result |= yield from self.action("retry", real, names, is_resume=True)
+        result |= yield from self.action(
+            "retry", real, names, is_resume=True, keep_steps=keep_steps
+        )
         result.pop("unfinished", None)
         return result
 

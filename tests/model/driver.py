@@ -305,8 +305,8 @@ class Driver:
     def retry(self, jobs):
         return _result_to_dict(self._queryset(jobs).retry())
 
-    def resume_jobs(self, jobs):
-        return _result_to_dict(self._queryset(jobs).resume())
+    def resume_jobs(self, jobs, keep_steps=False):
+        return _result_to_dict(self._queryset(jobs).resume(keep_steps=keep_steps))
 
     def run_now(self, jobs):
         return _result_to_dict(self._queryset(jobs).run_now())
@@ -346,8 +346,8 @@ class Driver:
     def job_retry(self, job):
         return self.jobs[job].retry()
 
-    def job_resume(self, job):
-        result = _result_to_dict(self.jobs[job].resume())
+    def job_resume(self, job, keep_steps=False):
+        result = _result_to_dict(self.jobs[job].resume(keep_steps=keep_steps))
         # After a rollback, the id of a job that is gone may belong to another name.
         if self.jobs[job].pk in result.get("gone", ()):
             result["gone"] = result["gone"] - {self.jobs[job].pk} | {job}

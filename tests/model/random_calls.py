@@ -322,7 +322,10 @@ class RandomCalls:
     def cancel(self):
         return {"jobs": self._random_jobs()}
 
-    retry = resume_jobs = run_now = remove = wait = cancel
+    retry = run_now = remove = wait = cancel
+
+    def resume_jobs(self):
+        return {"jobs": self._random_jobs(), "keep_steps": self._maybe(1, 2)}
 
     def change(self):
         names = self._one_of(
@@ -350,7 +353,10 @@ class RandomCalls:
     def job_cancel(self):
         return {"job": self._random_job()}
 
-    job_retry = job_resume = job_wait = why = job_cancel
+    job_retry = job_wait = why = job_cancel
+
+    def job_resume(self):
+        return {"job": self._random_job(), "keep_steps": self._maybe(1, 2)}
 
     def job_signal(self):
         value = self._one_of([*ARGUMENTS, None])

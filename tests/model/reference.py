@@ -128,6 +128,10 @@ class Job:
     open_waits: dict = field(default_factory=dict)
     passed_waits: set = field(default_factory=set)
     signals: dict = field(default_factory=dict)  # Maps names to values.
+    # When each step, loop or wait ended, or else began. None for a signal before its wait.
+    record_times: dict = field(default_factory=dict, compare=False)
+    continuations: int = 0  # The number of resumes that kept the steps.
+    continued_at: int = 0
 
     share: str | None = None
     share_weight: int | None = None
@@ -448,7 +452,7 @@ class Model:
 
         return _group_by_result(self._get_jobs(jobs), cancel)
 
-    def retry(self, jobs, is_resume=False):
+    def retry(self, jobs, is_resume=False, keep_steps=False):
         """Make finished jobs pending again, unless another job now holds their dedup id.
 
         If a job is skipped because of such a conflict, its followers are skipped too.
@@ -466,7 +470,7 @@ class Model:
             if job.released_dedup_id:
                 job.dedup_id, job.released_dedup_id = job.released_dedup_id, None
             run_at = max(job.run_at, self.now) if is_resume else self.now
-            self._start_round(job)
+            self._start_round(job, keep_steps)
             job.run_at, job.awaits_jobs = run_at, bool(job.after)
             return "retried"
 
@@ -494,10 +498,10 @@ class Model:
             remaining.remove(order[-1])
         return _group_by_result(order + remaining, retry)
 
-    def resume_jobs(self, jobs):
+    def resume_jobs(self, jobs, keep_steps=False):
         """Retry the failed jobs of these jobs' workflows, and the followers cancelled for them."""
         to_retry, staying = self._plan_resume(self._get_workflow(jobs))
-        return staying | self.retry(to_retry, is_resume=True)
+        return staying | self.retry(to_retry, is_resume=True, keep_steps=keep_steps)
 
     def _get_workflow(self, names):
         """Return the names of the jobs in the workflows of the named jobs."""
@@ -697,8 +701,10 @@ class Model:
         if "retried" not in self.retry([job]):
             raise ExpectedError("RetryRefused")
 
-    def job_resume(self, job):
-        return self.resume_jobs([job]) if job in self.jobs else {"gone": {job}}
+    def job_resume(self, job, keep_steps=False):
+        return (
+            self.resume_jobs([job], keep_steps) if job in self.jobs else {"gone": {job}}
+        )
 
     def job_wait(self, job):
         """Return the job's result or raise, like job.wait(timeout=0)."""
@@ -1000,6 +1006,7 @@ class Model:
     def record_step(self, run, step):
         job = self._get_leased_job_or_abort(run)
         job.steps.add(step)
+        job.record_times.setdefault(("step", step), self.now)
         _reset_crash_tracking(job)
 
     def settle(self, outcomes):
@@ -1140,6 +1147,8 @@ class Model:
         if end < LOOP_LENGTH and then == "shutdown":
             self.suspended_runs[run] = None
         if stored != job.loops.get(name):
+            if name not in job.loops or stored == LOOP_LENGTH:
+                job.record_times["loop", name] = self.now
             job.loops[name] = stored
             job.progress = {"done": stored, "total": LOOP_LENGTH, "text": name}
             _reset_crash_tracking(job)
@@ -1163,12 +1172,14 @@ class Model:
             return True
         if wait not in job.open_waits:
             job.open_waits[wait] = self.now + seconds if until is None else until
+            job.record_times[wait] = self.now
             _reset_crash_tracking(job)
         if wait in self._unfinished_waits(job):
             self.suspended_runs[run] = wait
             return False
         del job.open_waits[wait]
         job.passed_waits.add(wait)
+        job.record_times[wait] = self.now
         _reset_crash_tracking(job)
         return True
 
@@ -1201,6 +1212,7 @@ class Model:
         if not will_run or wait in job.passed_waits:
             raise ExpectedError("SignalRefused")
         job.signals[name] = value
+        job.record_times.setdefault(wait, None)
         if job.status == "pending" and wait in job.open_waits:
             job.run_at = min(job.run_at, self.now)
         return True
@@ -1267,7 +1279,7 @@ class Model:
         for name, status in self._predecessor_statuses(job):
             other = self.jobs.get(name)
             if status in UNFINISHED_STATUSES:
-                if name not in job.after and other.round == 1:
+                if name not in job.after and other.round + other.continuations == 1:
                     # This job joined the group after the follower was unblocked.
                     continue
                 raise ExpectedError("Snooze")
@@ -1328,18 +1340,44 @@ class Model:
         job.status, job.finished_at = status, self.now
         job.awaits_jobs, job.after_group = False, None
 
-    def _start_round(self, job):
+    def _start_round(self, job, keep_steps=False):
         """Make the job pending again with a fresh set of attempts, for a retry or a rerun."""
-        self._reset_round(job)
+        if keep_steps:
+            self._continue_round(job)
+        else:
+            self._reset_round(job)
         job.status, job.run_at, job.turn = "pending", self.now, None
         job.arg = job.arg if job.next_arg is None else job.next_arg
         job.finished_at = job.expires_at = job.next_arg = job.superseded_by = None
         job.rerun = job.cancel_requested = job.cancelled_for_predecessor = False
 
+    def _continue_round(self, job):
+        """Reset the attempts, and forget a timeout that the task hadn't moved past."""
+        times = {
+            record: at
+            for record, at in job.record_times.items()
+            if at is not None and at >= job.continued_at
+        }
+        last = max(reversed(times), key=times.get, default=None)
+        is_timeout = (
+            last in job.passed_waits
+            and last[0] == "signal"
+            and not _has_signal(job, last)
+        )
+        if is_timeout:
+            job.passed_waits.remove(last)
+            del job.record_times[last]
+        job.continuations, job.continued_at = job.continuations + 1, self.now
+        job.attempts, job.redelivered, job.awaits_retry = 0, None, False
+        _reset_crash_tracking(job)
+
     def _reset_round(self, job):
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
         # A signal that no run has received is kept for the new round.
         job.signals = _unreceived_signals(job)
+        job.record_times = {
+            wait: None for wait in job.record_times if _has_signal(job, wait)
+        }
         job.loops, job.open_waits, job.passed_waits = {}, {}, set()
         job.result = job.progress = job.redelivered = None
         job.awaits_retry = False

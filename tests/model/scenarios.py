@@ -253,6 +253,7 @@ def _resume():
     competing_calls = {
         "check": CHECK_FOLLOWERS,
         "resume": call("resume_jobs", jobs=[1]),
+        "continue": call("resume_jobs", jobs=[1], keep_steps=True),
         "retry": call("retry", jobs=[1, 2, 3]),
         "retry_first": call("retry", jobs=[1]),
         "remove_first": call("remove", jobs=[1]),

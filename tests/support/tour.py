@@ -102,6 +102,8 @@ def change_jobs():
     assert job.cancel()
     assert job.resume().left_cancelled == {job.pk}
     job.retry()
+    queryset.update(status="failed", finished_at=job.created_at)
+    assert job.resume(keep_steps=True).retried
     queryset.run_now()
     assert Queue.objects.pause("default")
     assert run_jobs() == []

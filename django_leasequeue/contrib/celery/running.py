@@ -62,6 +62,8 @@ def run_job(
             raise Snooze(_UNKNOWN_TASK_DELAY_SECONDS)
         raise NotRegistered(name)
     if not may_run_again(task) and _is_redelivered(context):
+        # A resume that keeps the idempotency key must be able to run the task.
+        Record.objects.discard(_get_requeue_key(context))
         raise WorkersLost(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."

@@ -1,0 +1,100 @@
+"""Find the steps that starting over would discard, and prepare those of a job that continues.
+
+A job that continues stays in its round. Workers of every release therefore find its steps,
+and compute the same idempotency key.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from django.db.models import F, Q, QuerySet
+from django.db.models.functions import Coalesce
+
+from django_leasequeue import db
+from django_leasequeue.db.index_hints import force_index_in_writes
+from django_leasequeue.exceptions import SignalTimeout
+from django_leasequeue.jobs import events
+from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.error_list import WORKERS_LOST_CLASS_PATH, get_last_entry
+from django_leasequeue.private_api.querysets import raw_delete
+from django_leasequeue.states import StepKind
+from django_leasequeue.steps.lookups import find_jobs_with_steps, get_step_queryset
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Step
+
+_SIGNAL_PREFIX = f"{StepKind.SIGNAL}:"
+_TIMED_OUT = Q(
+    kind=StepKind.SIGNAL.value,
+    name__startswith=_SIGNAL_PREFIX,
+    signalled_at=None,
+    ended_at__isnull=False,
+)
+# Matches the traceback of an error that was raised inside a step.
+_STEP_FRAME = re.compile(r'leasequeue.worker.context\.py", line \d+, in \w*step\b')
+
+
+def list_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> list[int]:
+    """Return the sorted ids of those jobs that would lose records by starting over."""
+    batches = sorted_id_batches(ids)
+    return sorted(pk for batch in batches for pk in find_jobs_with_steps(rows, batch))
+
+
+def list_completed_step_names(
+    rows: QuerySet[Job], ids: Collection[int], limit: int
+) -> list[str]:
+    """Return the distinct names among the first `limit` completed steps of these jobs."""
+    steps = _get_records(rows, ids).filter(Q(kind=None) | Q(kind="object"))
+    return [*dict.fromkeys(steps.order_by("pk").values_list("name", flat=True)[:limit])]
+
+
+def delete_fatal_timeouts(rows: QuerySet[Job], ids: Collection[int]) -> None:
+    """Delete the waits whose timeout failed these jobs, so that the jobs wait again.
+
+    Lock the jobs' rows first.
+    """
+    timeouts = _get_records(rows, ids).filter(_TIMED_OUT)
+    jobs = db.filter_by_ids(rows, set(timeouts.values_list("job_id", flat=True)))
+    fatal = [
+        pk
+        for job in jobs.order_by().values_list("pk", "errors", "events")
+        for pk in _find_fatal_timeouts(rows, *job)
+    ]
+    steps = get_step_queryset(rows)
+    with force_index_in_writes(steps, "PRIMARY"):
+        for batch in sorted_id_batches(fatal):
+            raw_delete(steps.filter(pk__in=batch))
+
+
+def _find_fatal_timeouts(
+    rows: QuerySet[Job], job_id: int, errors: object, event_text: str | None
+) -> set[int]:
+    """Return the ids of the timeouts that the task didn't catch, or didn't move past."""
+    records, error = _get_records(rows, [job_id]), get_last_entry(errors)
+    class_path, message, traceback = (
+        str(error.get(key)) for key in ("exception_class", "message", "traceback")
+    )
+    uncaught = traceback if class_path.endswith("ExceptionGroup") else message
+    timeouts = dict(records.filter(_TIMED_OUT).values_list("pk", "name"))
+    fatal = {
+        pk
+        for pk, name in timeouts.items()
+        if str(SignalTimeout(job_id, name.removeprefix(_SIGNAL_PREFIX))) in uncaught
+    }
+    # A step that fails or crashes leaves no record, although the task had moved on.
+    if class_path == WORKERS_LOST_CLASS_PATH or _STEP_FRAME.search(traceback):
+        return fatal
+    records = records.annotate(at=Coalesce("ended_at", "recorded_at"))
+    if retried_at := events.get_last_retry_time(event_text):
+        # That resume has decided about the older timeouts.
+        records = records.filter(Q(at__gte=retried_at))
+    last = records.order_by("-at", "-pk").values_list("pk", flat=True)[:1]
+    return fatal | (timeouts.keys() & last)
+
+
+def _get_records(rows: QuerySet[Job], ids: Collection[int]) -> QuerySet[Step]:
+    steps = get_step_queryset(rows)
+    return steps.filter(job_id__in=ids, round=F("job__round"), attempt__gt=0)

@@ -1,0 +1,255 @@
+"""Tests for resume(keep_steps=...): what a job keeps, and the warning if it keeps nothing."""
+
+import asyncio
+import contextlib
+import warnings
+from io import StringIO
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.management import call_command
+from django.db import transaction
+
+from django_leasequeue import Group
+from django_leasequeue.exceptions import SignalTimeout, Snooze, WorkersLost
+from django_leasequeue.jobs import error_list
+from django_leasequeue.models import Job
+from django_leasequeue.testing import moving_clock
+from tests.support.factories import JobFactory
+from tests.support.job_rows import row, temporary_task
+from tests.support.long_work import job_of, outcomes
+from tests.support.workflows import dispatch, finish, select, spec
+
+pytestmark = pytest.mark.django_db
+BEFORE_FAILURE = ["yes", "a"]
+
+
+def fail():
+    raise OSError
+
+
+@pytest.fixture
+def work():
+    return []
+
+
+@pytest.fixture
+def failed(work):
+    """Yield a job that got past a signal, a step and a sleep, and failed in a loop."""
+    outages = ["b"]
+
+    def ship(context):
+        context.step("pay", work.append, context.wait_for("approval", timeout=600))
+        context.sleep("pause", 0)
+        for parcel in context.each("parcels", ["a", "b"]):
+            if parcel in outages:
+                raise OSError(outages.pop())
+            work.append(parcel)
+        work.append(context.wait_for("receipt", timeout=600))
+
+    with job_of(ship, max_attempts=1) as job:
+        job.signal("approval", "yes")
+        job.signal("receipt", "thanks")
+        assert outcomes(raises=False) == ["failed"]
+        assert work == BEFORE_FAILURE
+        yield job
+
+
+def run_command(job, *options):
+    errors = StringIO()
+    call_command("jobs", "resume", job.pk, *options, stdout=StringIO(), stderr=errors)
+    return errors.getvalue()
+
+
+@pytest.mark.parametrize(
+    "resume",
+    [
+        lambda job: job.resume(keep_steps=True),
+        lambda job: select(job).resume(keep_steps=True),
+        lambda job: async_to_sync(job.aresume)(keep_steps=True),
+        lambda job: run_command(job, "--keep-steps", "--yes"),
+    ],
+    ids=["job", "queryset", "async", "command"],
+)
+def test_job_continues_where_it_failed(failed, work, resume):
+    before = list(failed.steps.values()), row(failed)["progress"]
+    resume(failed)
+    assert (list(failed.steps.values()), row(failed)["progress"]) == before
+    assert row(failed)["attempts"] == 0
+    assert outcomes() == ["succeeded"]
+    assert work == [*BEFORE_FAILURE, "b", "thanks"]
+    assert "keeping its steps" in " ".join(map(str, failed.timeline()))
+
+
+def test_job_that_regains_its_dedup_id_continues(failed):
+    select(failed).update(released_dedup_id="order")
+    failed.resume(keep_steps=True)
+    assert failed.dedup_id == "order"
+    assert outcomes() == ["succeeded"]
+
+
+def test_key_changes_only_when_the_job_starts_over():
+    keys = []
+
+    def pay(context):
+        keys.append(context.idempotency_key)
+        fail()
+
+    with job_of(pay, max_attempts=1) as job:
+        outcomes(raises=False)
+        for keep_steps in (True, True, False, True, None):
+            job.resume(keep_steps=keep_steps)
+            outcomes(raises=False)
+    assert [keys.index(key) for key in keys] == [0, 0, 0, 3, 3, 5]
+
+
+@pytest.mark.parametrize(
+    "get_target", [lambda job: job, select], ids=["job", "queryset"]
+)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_undecided_resume_warns_its_caller_first(failed, get_target, is_async):
+    target = get_target(failed)
+
+    async def aresume():
+        await target.aresume()
+
+    resume = async_to_sync(aresume) if is_async else target.resume
+    with warnings.catch_warnings(action="error"), pytest.raises(RuntimeWarning):
+        resume()
+    assert row(failed)["status"] == "failed"
+    with pytest.warns(RuntimeWarning, match=f"job {failed.pk}. Pass keep") as caught:
+        resume()
+    assert [warning.filename for warning in caught] == [__file__]
+    assert outcomes() == ["snoozed"]
+
+
+def test_command_warns_unless_it_is_told(failed):
+    assert "--keep-steps" in run_command(failed, "--dry-run")
+    assert run_command(failed, "--dry-run", "--keep-steps") == ""
+    assert run_command(failed, "--yes", "--no-keep-steps") == ""
+    assert outcomes() == ["snoozed"]
+
+
+def test_keep_steps_must_be_a_boolean():
+    with pytest.raises(TypeError, match="True or False"):
+        Job.objects.all().resume(keep_steps="no")
+
+
+def reraise(context, timeout):
+    raise timeout
+
+
+def reraise_after_step(context, timeout):
+    context.step("notify", int)
+    raise timeout
+
+
+def reraise_in_group(context, timeout):
+    context.step("notify", int)
+    raise ExceptionGroup("tasks", [timeout])
+
+
+def raise_other_error(context, timeout):
+    fail()
+
+
+def fail_after_step(context, timeout):
+    context.step("refund", int)
+    fail()
+
+
+def fail_after_early_signal(context, timeout):
+    context.wait_for("early", timeout=60)
+    fail()
+
+
+def fail_in_step(context, timeout):
+    context.step("refund", fail)
+
+
+def crash(context, timeout):
+    raise WorkersLost("killed")
+
+
+@pytest.mark.parametrize(
+    ("handle", "waits_again"),
+    [
+        (reraise, True),
+        (reraise_after_step, True),
+        (reraise_in_group, True),
+        (raise_other_error, True),
+        (fail_after_step, False),
+        (fail_after_early_signal, False),
+        (fail_in_step, False),
+        (crash, False),
+    ],
+)
+def test_only_a_timeout_that_failed_the_job_is_forgotten(handle, waits_again):
+    def approve(context):
+        try:
+            return context.wait_for("approval", timeout=60)
+        except SignalTimeout as timeout:
+            handle(context, timeout)
+
+    with job_of(approve, max_attempts=1) as job, moving_clock():
+        job.signal("early")
+        assert outcomes(through=61, raises=False) == ["snoozed", "failed"]
+        job.resume(keep_steps=True)
+        assert outcomes(raises=False) == ["snoozed" if waits_again else "failed"]
+        if waits_again:
+            job.signal("approval", "yes")
+            assert (outcomes(), job.wait(0)) == (["succeeded"], "yes")
+
+
+def test_timeout_before_a_failed_async_step_stands():
+    async def approve(context):
+        with contextlib.suppress(SignalTimeout):
+            await context.await_for("approval", timeout=0)
+        await asyncio.gather(context.astep("refund", fail))
+
+    with job_of(approve, max_attempts=1) as job:
+        outcomes(raises=False)
+    job.resume(keep_steps=True)
+    assert job.errors[-1]["exception_class"].endswith("OSError")
+    assert job.steps.filter(name="signal:approval").exists()
+
+
+def test_handled_timeout_survives_several_resumes():
+    def approve(context):
+        with contextlib.suppress(SignalTimeout):
+            context.wait_for("manager", timeout=0)
+        context.wait_for("director", timeout=0)
+
+    with job_of(approve) as job:
+        outcomes(raises=False)
+    with transaction.atomic():
+        job.resume(keep_steps=True)
+        transaction.set_rollback(True)
+    assert job.steps.count() == 2
+    for _ in range(2):
+        assert job.resume(keep_steps=True).retried
+        assert [step.name for step in job.steps.all()] == ["signal:manager"]
+        finish("failed", job)
+
+
+def test_uncounted_errors_are_counted_afresh():
+    entry = {"exception_class": error_list.UNKNOWN_TASK_CLASS_PATH, "round": 1}
+    job = JobFactory(errors=[{**entry, "times": 10}])
+    finish("failed", job)
+    assert error_list.count_consecutive_errors(row(job)["errors"], entry) == 10
+    job.resume(keep_steps=True)
+    assert error_list.count_consecutive_errors(job.errors, entry) == 0
+
+
+def test_running_follower_waits_for_a_continued_member_of_its_group():
+    [member] = dispatch(spec(group="g", queue="other"))
+
+    def report(context):
+        member.resume(keep_steps=True)
+        with pytest.raises(Snooze):
+            context.predecessors()
+
+    with temporary_task(report, takes_context=True) as task:
+        task.using(after=Group("g"), even_if_failed=True).dispatch()
+        finish("failed", member)
+        assert outcomes(queues=["default"]) == ["succeeded"]
