@@ -256,13 +256,13 @@ class JobTimeout(LeaseQueueError):
 
 
 class StepRefused(LeaseQueueError):
-    """Raised by `context.step()`, before the step runs, if the step's result can't be stored.
+    """Raised by `context.step()` if the step can't run safely. The job fails permanently.
 
     `context.each()`, `context.sleep()` and `context.wait_for()` raise it too. This happens
     in any of these cases:
 
-    - The run has already used the step's name, or an earlier run used that name for
-      another kind of step.
+    - Another place in the task has used the step's name.
+    - The run can't take the same path as an earlier run.
     - The task is atomic, or a transaction is open.
     - The current process was forked from the worker.
     """

@@ -106,6 +106,10 @@ class StepKind(StrEnum):
     SLEEP = "sleep"
     # A call of context.wait_for(), the signal that it waits for, or both.
     SIGNAL = "signal"
+    # A call of a step that has raised an error, which the task has caught.
+    ERROR = "error"
+    # A page of the items that a loop had when it began.
+    ITEMS = "items"
 
 
 class StackProblem(StrEnum):

@@ -1,4 +1,4 @@
-"""Store the steps that stay open across runs: loops, sleeps and waits for a signal.
+"""Store the records that a later run may change: loops, sleeps, waits and caught errors.
 
 Each function locks the job's row, provided that the run still holds its lease, and only
 then reads and writes the step. It returns None if another transaction has locked the row,
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.db.models import Exists, F, QuerySet
 
@@ -19,16 +19,21 @@ from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import row_with_valid_lease
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
+from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import filter_current_step, get_step_queryset
 from django_leasequeue.steps.records import (
     STEP_RETRY_SECONDS,
+    Record,
     check_lease,
     delete_outdated_steps,
 )
+from django_leasequeue.steps.reports import remove_kind_prefix
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job
+    from django_leasequeue.models import Job, Step
+
+T = TypeVar("T")
 
 
 class StepState(NamedTuple):
@@ -42,20 +47,19 @@ class StepState(NamedTuple):
     ended_at: datetime | None = None
 
 
-# Returns the columns to change in a step, given its state.
-_GetChanges = Callable[[StepState], dict[str, Any]]
-
-
 def advance_wait(
     rows: QuerySet[Job],
     job: ClaimedJob,
     kind: StepKind,
     stored_name: str,
     until: timedelta | datetime,
+    details: dict[str, Any] | None = None,
+    timeouts: int = 0,
 ) -> StepState | None:
     """Begin a sleep or a wait for a signal, and end it if its time or its signal has come.
 
     `until` is used only by the first call, so that later runs don't prolong the wait.
+    `timeouts` is the number of the task's earlier waits for this signal.
     """
 
     def get_changes(step: StepState) -> dict[str, Any]:
@@ -73,49 +77,117 @@ def advance_wait(
             changes["ended_at"] = step.now
         return changes
 
-    return _update_open_step(rows, job, kind, stored_name, get_changes)
+    def update(now: datetime) -> StepState:
+        if timeouts:
+            _rename_timed_out_wait(rows, job, stored_name, timeouts)
+        pk, step = _read_step(rows, job, kind, stored_name, now)
+        if step.ended_at is None and (changes := get_changes(step)):
+            step = step._replace(**changes)
+            changes |= {"kind": kind.value, "name": stored_name, "details": details}
+            _write_step(rows, job, pk, step, changes)
+        return step
+
+    return _with_locked_job(rows, job, update)
+
+
+def _rename_timed_out_wait(
+    rows: QuerySet[Job], job: ClaimedJob, stored_name: str, number: int
+) -> None:
+    """Make room for the next wait, since senders look for a wait under the signal's name."""
+    new_name = f"timeout#{number}:{remove_kind_prefix(stored_name)}"
+    ids = _get_ids_by_name(rows, job, [stored_name, new_name])
+    if new_name not in ids:
+        _filter_claimed_steps(rows, job, list(ids.values())).update(name=new_name)
 
 
 def advance_loop(
     rows: QuerySet[Job],
     job: ClaimedJob,
     stored_name: str,
-    position: dict[str, Any] | None = None,
-    has_ended: bool = False,
+    position: dict[str, Any],
+    details: dict[str, Any],
+    has_ended: bool,
 ) -> StepState | None:
-    """Store the position of a loop. Without a `position`, only read the loop's state."""
+    """Store the position of a loop."""
 
-    def get_changes(step: StepState) -> dict[str, Any]:
-        if position is None:
-            return {}
-        return {"result": position, "ended_at": step.now if has_ended else None}
+    def update(now: datetime) -> StepState:
+        pk, step = _read_step(rows, job, StepKind.LOOP, stored_name, now)
+        step = step._replace(ended_at=(step.ended_at or now) if has_ended else None)
+        changes = {"result": position, "details": details, "ended_at": step.ended_at}
+        _write_step(
+            rows,
+            job,
+            pk,
+            step,
+            {"kind": StepKind.LOOP.value, "name": stored_name, **changes},
+        )
+        return step
 
-    return _update_open_step(rows, job, StepKind.LOOP, stored_name, get_changes)
+    return _with_locked_job(rows, job, update)
 
 
-def _update_open_step(
+def replace_records(
     rows: QuerySet[Job],
     job: ClaimedJob,
     kind: StepKind,
-    stored_name: str,
-    get_changes: _GetChanges,
-) -> StepState | None:
-    def lock_and_update() -> StepState | None:
+    columns_by_name: dict[str, dict[str, Any] | None],
+) -> bool | None:
+    """Store errors or pages of items. A record whose columns are None is deleted."""
+
+    def replace(now: datetime) -> bool:
+        if ids := _get_ids_by_name(rows, job, list(columns_by_name)):
+            raw_delete(_filter_claimed_steps(rows, job, list(ids.values())))
+        for name, columns in columns_by_name.items():
+            if columns is not None:
+                values = {"kind": kind.value, "name": name, "ended_at": now, **columns}
+                _write_step(rows, job, None, StepState(now, now), values)
+        return True
+
+    return _with_locked_job(rows, job, replace)
+
+
+def set_details(rows: QuerySet[Job], job: ClaimedJob, record: Record) -> bool | None:
+    """Store the new `details` of an existing record."""
+
+    def update(now: datetime) -> bool:
+        _filter_claimed_steps(rows, job, [record.pk]).update(details=record.details)
+        return True
+
+    return _with_locked_job(rows, job, update)
+
+
+def _with_locked_job(
+    rows: QuerySet[Job], job: ClaimedJob, write: Callable[[datetime], T]
+) -> T | None:
+    """Lock the job's row, and call `write` with the database's time."""
+
+    def lock_and_write() -> T | None:
         with db.write_transaction(rows):
             leased = row_with_valid_lease(rows, job).values_list("pk", DATABASE_NOW)
-            if not (locked := db.lock_available_rows(leased)):
-                return None
-            pk, step = _read_step(rows, job, kind, stored_name, now=locked[0][1])
-            if step.ended_at is None and (changes := get_changes(step)):
-                step = step._replace(**changes)
-                changes |= {"kind": kind.value, "name": stored_name}
-                _write_step(rows, job, pk, step, changes)
-            return step
+            locked = db.lock_available_rows(leased)
+            return write(locked[0][1]) if locked else None
 
-    step = db.retry_transient(rows.db, STEP_RETRY_SECONDS, lock_and_update)
-    if step is None:
+    result = db.retry_transient(rows.db, STEP_RETRY_SECONDS, lock_and_write)
+    if result is None:
         check_lease(rows, job)
-    return step
+    return result
+
+
+def _get_ids_by_name(
+    rows: QuerySet[Job], job: ClaimedJob, names: list[str]
+) -> dict[str, int]:
+    steps = get_step_queryset(rows).filter(
+        job_id=job.id, round=job.round, name__in=names
+    )
+    return dict(steps.values_list("name", "pk"))
+
+
+def _filter_claimed_steps(
+    rows: QuerySet[Job], job: ClaimedJob, ids: list[int]
+) -> QuerySet[Step]:
+    claimed_row = db.filter_by_ids(rows, [job.id], processing_token=job.token)
+    is_claimed = Exists(db.force_index(claimed_row))
+    return db.filter_by_ids(get_step_queryset(rows).filter(is_claimed), ids)
 
 
 def _read_step(
@@ -127,7 +199,7 @@ def _read_step(
 ) -> tuple[int | None, StepState]:
     """Return the step's primary key and state, or None and a blank state if it is new."""
     steps = filter_current_step(rows, job.id, job.round, kind, stored_name)
-    # An ordinary step of this round must be found before a signal from an earlier one.
+    # An ordinary step or a timed-out wait must be found before a signal of a lower round.
     for pk, stored_kind, *columns in steps.order_by("-round").values_list(
         "pk", "kind", *StepState._fields[1:]
     ):
@@ -164,5 +236,4 @@ def _write_step(
         delete_outdated_steps(rows, job)
         db.insert_from_select(steps, claimed_row, {"job": F("pk"), **columns})
     else:
-        is_claimed = Exists(db.force_index(claimed_row))
-        db.filter_by_ids(steps.filter(is_claimed), [pk]).update(**columns)
+        _filter_claimed_steps(rows, job, [pk]).update(**columns)

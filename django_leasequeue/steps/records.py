@@ -8,24 +8,25 @@ steps of another job that has reused the id.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
 from django.db.models import (
     Exists,
     F,
-    FilteredRelation,
     OuterRef,
     Q,
     QuerySet,
     TextField,
     Value,
 )
+from django.db.models.functions import Length
 
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
-from django_leasequeue.exceptions import JobRunAborted, StepRefused
+from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import (
     check_claim_token,
@@ -40,7 +41,7 @@ from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL, get_step_queryset
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job
+    from django_leasequeue.models import Job, Step
 
 # Seconds that a progress update waits for a lock or retries after transient errors.
 # This is short because another update follows soon.
@@ -48,6 +49,7 @@ PROGRESS_RETRY_SECONDS = 1.0
 # Seconds for which one attempt to record a step is retried after transient database
 # errors. The error is then raised to the caller.
 STEP_RETRY_SECONDS = 1.0
+RECORDS_PER_QUERY = 5000
 
 
 def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
@@ -67,42 +69,75 @@ def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
     )
 
 
-def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
-    """Return the names of the steps that runs have recorded since the job was last restarted.
+class Record(NamedTuple):
+    """The columns of a Step that a run needs to skip it. `size` is the length of its result."""
+
+    pk: int
+    name: str
+    kind: str | None = None
+    signalled_at: datetime | None = None
+    ended_at: datetime | None = None
+    details: Any = None
+    size: int | None = None
+
+    @property
+    def place(self) -> dict[str, Any]:
+        """The steps and loop items inside which the record was made. See run/places.py."""
+        return (self.details or {}).get("place", {})
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether the record is a wait that has ended without its signal."""
+        return (
+            self.kind == StepKind.SIGNAL
+            and bool(self.ended_at)
+            and not self.signalled_at
+        )
+
+
+def read_records(rows: QuerySet[Job], job: ClaimedJob, after: str) -> list[Record]:
+    """Return the next records that runs have made in the job's round, in the order of names.
 
     Raise JobRunAborted if the job no longer belongs to this run.
     """
-    is_from_run = Q(steps__kind=None) | Q(steps__attempt__gt=0)
-    # The outer join returns one NULL for a job without steps. An empty result therefore
-    # means that this run no longer holds the job.
-    of_round = FilteredRelation(
-        "steps", condition=Q(steps__round=job.round) & is_from_run
-    )
-    job_row = row_with_claim_token(rows, job).annotate(step=of_round).order_by()
-    names = set(job_row.values_list("step__name", flat=True))
-    if not names:
+    is_from_run = Q(kind=None) | Q(attempt__gt=0) & ~Q(kind=StepKind.ITEMS.value)
+    steps = _get_steps_of_run(rows, job).filter(is_from_run, name__gt=after)
+    columns = steps.annotate(size=Length("result")).values_list(*Record._fields)
+    records = [Record(*row) for row in columns.order_by("name")[:RECORDS_PER_QUERY]]
+    if not records:
         check_claim_token(rows, job)
-    return names - {None}
+    return records
 
 
-def get_step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
-    """Return the saved result of a step that the job has completed since it was last restarted.
+def read_results(
+    rows: QuerySet[Job], job: ClaimedJob, names: list[str]
+) -> dict[str, Any]:
+    """Return the results of these records by name. The first record must exist.
 
-    Raise JobRunAborted if the job no longer belongs to this run, and StepRefused if the
-    name is that of a loop, sleep or signal.
+    Raise JobRunAborted if the job no longer belongs to this run.
     """
-    recorded = row_with_claim_token(rows, job).filter(
-        steps__round=job.round, steps__name=name
-    )
-    for kind, result in recorded.order_by().values_list("steps__kind", "steps__result"):
-        if kind is not None:
-            reason = f"a {kind} is stored under the same name. Rename one of them"
-            raise StepRefused(job.id, name, reason)
-        return result
-    check_claim_token(rows, job)
-    raise get_step_queryset(rows).model.DoesNotExist(
-        f"Step {name!r} of job {job.id} was deleted."
-    )
+    steps = _get_steps_of_run(rows, job).filter(name__in=names)
+    results = dict(steps.values_list("name", "result"))
+    if names[0] not in results:
+        check_claim_token(rows, job)
+        raise steps.model.DoesNotExist(
+            f"Step {names[0]!r} of job {job.id} was deleted."
+        )
+    return results
+
+
+def _get_steps_of_run(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Step]:
+    is_claimed = Exists(row_with_claim_token(rows, job))
+    return get_step_queryset(rows).filter(is_claimed, job_id=job.id, round=job.round)
+
+
+class CompletedStep(NamedTuple):
+    """The columns of a new ordinary step. `result` is a JSON string."""
+
+    name: str
+    result: str
+    seconds: float
+    details: dict[str, Any] | None
 
 
 def record_step(
@@ -112,6 +147,7 @@ def record_step(
     result: str,
     seconds: float,
     first: bool,
+    details: dict[str, Any] | None = None,
 ) -> bool:
     """Record a completed step. Return False if another transaction has locked the job's row.
 
@@ -125,7 +161,8 @@ def record_step(
     Raise JobRunAborted if this run has lost the lease. Raise the database's error if a
     transient error lasts longer than a second.
     """
-    write = partial(_write_step, rows, job, name, result, seconds, first)
+    step = CompletedStep(name, result, seconds, details)
+    write = partial(_write_step, rows, job, step, first)
     if db.in_transaction(connections[rows.db]):
         write = partial(_call_in_savepoint, rows, write)
     try:
@@ -138,11 +175,20 @@ def record_step(
             raise
         if not name.startswith(f"{StepKind.SIGNAL}:"):
             return True
-        write = partial(_insert_step_beside_signal, rows, job, name, result, seconds)
+        write = partial(_insert_step_beside_signal, rows, job, step)
         if db.retry_transient(rows.db, STEP_RETRY_SECONDS, write):
             return True
     check_lease(rows, job)
     return False
+
+
+def record_step_in_transaction(
+    rows: QuerySet[Job], job: ClaimedJob, step: CompletedStep, first: bool
+) -> bool:
+    """Like record_step(), but raise IntegrityError if the step is already recorded."""
+    if not (is_recorded := _write_step(rows, job, step, first)):
+        check_lease(rows, job)
+    return is_recorded
 
 
 def check_lease(rows: QuerySet[Job], job: ClaimedJob) -> None:
@@ -154,34 +200,31 @@ def check_lease(rows: QuerySet[Job], job: ClaimedJob) -> None:
 
 
 def _write_step(
-    rows: QuerySet[Job],
-    job: ClaimedJob,
-    name: str,
-    result: str,
-    seconds: float,
-    first: bool,
+    rows: QuerySet[Job], job: ClaimedJob, step: CompletedStep, first: bool
 ) -> bool:
     # Earlier runs may have left crash counters and outdated steps to clean up. Skip
     # that if this is the job's first run, or if this run's first step has already done
     # it.
     if not first or job.claims == 1:
-        return _insert_step(rows, job, name, result, seconds)
+        return _insert_step(rows, job, step)
     with db.write_transaction(rows):
         if not _lock_job(rows, job):
             return False
         _clean_up_after_earlier_runs(rows, job)
-        return _insert_step(rows, job, name, result, seconds)
+        return _insert_step(rows, job, step)
 
 
 def _insert_step_beside_signal(
-    rows: QuerySet[Job], job: ClaimedJob, name: str, result: str, seconds: float
+    rows: QuerySet[Job], job: ClaimedJob, step: CompletedStep
 ) -> bool:
     """Insert a step whose name conflicts with an unreceived signal.
 
     An unreceived signal is valid in every round, so moving it to round 0 loses nothing.
     """
     steps = get_step_queryset(rows)
-    signals = steps.filter(UNRECEIVED_SIGNAL, job_id=job.id, round=job.round, name=name)
+    signals = steps.filter(
+        UNRECEIVED_SIGNAL, job_id=job.id, round=job.round, name=step.name
+    )
     with db.write_transaction(rows):
         if not _lock_job(rows, job):
             return False
@@ -191,7 +234,7 @@ def _insert_step_beside_signal(
         db.filter_by_ids(steps.filter(is_leased), ids).update(round=0)
         # The failed INSERT may have rolled back this cleanup.
         _clean_up_after_earlier_runs(rows, job)
-        return _insert_step(rows, job, name, result, seconds)
+        return _insert_step(rows, job, step)
 
 
 def _lock_job(rows: QuerySet[Job], job: ClaimedJob) -> bool:
@@ -226,18 +269,15 @@ def _call_in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:
         return write()
 
 
-def _insert_step(
-    rows: QuerySet[Job], job: ClaimedJob, name: str, result: str, seconds: float
-) -> bool:
+def _insert_step(rows: QuerySet[Job], job: ClaimedJob, step: CompletedStep) -> bool:
     """Insert the step with a single statement that also checks the lease and locks the
     job's row.
     """
     values = {
         "job": F("pk"),
         "round": F("round"),
-        "name": name,
-        "result": Value(result),
-        "seconds": seconds,
+        **step._asdict(),
+        "result": Value(step.result),
         "attempt": F("attempts") + 1,
         "worker": F("worker"),
         "recorded_at": db.DatabaseNow(),

@@ -82,10 +82,12 @@ def _store_signal(
         signal = {"result": Value(text, output_field=TextField()), "signalled_at": now}
         changes = events.build_user_event_update(events.SIGNALLED, now, name=name)
         steps = get_step_queryset(rows)
-        if step is None:
+        if step is None or step.ended_at is not None:
             step = steps.model(
                 job_id=pk,
-                round=round,
+                # A wait that has timed out stays so. The signal is kept for the next wait,
+                # in a round of its own, since an unreceived signal is valid in every round.
+                round=round if step is None else 0,
                 name=stored_name,
                 kind=StepKind.SIGNAL.value,
                 seconds=0,
@@ -114,7 +116,8 @@ def _read_latest_step(
     can_bypass_snapshot = db.locking_read_bypasses_snapshot(connection)
     if can_bypass_snapshot and not db.reads_see_latest_commits(connection):
         steps = db.force_index(steps.select_for_update(), "leasequeue_step_name")
-    return next(iter(steps.defer("result")), None)
+    # A late signal has a lower round than the wait that it missed.
+    return min(steps.defer("result"), key=lambda step: step.round, default=None)
 
 
 def _get_refusal_reason(
@@ -122,8 +125,6 @@ def _get_refusal_reason(
 ) -> str | None:
     if step is not None and step.kind is None:
         return f"the job has an ordinary step named {step.name!r}. Rename one of them"
-    if step is not None and step.ended_at is not None:
-        return "the job's wait for it has timed out"
     if has_expired:
         return "the job has expired"
     if status in FINAL:

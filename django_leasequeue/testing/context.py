@@ -1,6 +1,7 @@
 """The JobContext of a run in a test, which injects simulated faults and can skip sleeps."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
+from functools import partial
 from threading import Event
 from typing import Any
 
@@ -11,6 +12,7 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.models import Job
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.run.loops import ResumableLoop
 from django_leasequeue.steps.run.waits import Wait, clean_end
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing import faults
@@ -46,7 +48,7 @@ class InlineContext(JobContext):
         elif fault.kind == faults.CRASH:
             self.has_crashed = True
             # A dead worker can't store the positions of its loops.
-            self._step_runner.loop_savers.clear()
+            self._step_runner.has_crashed = True
             if raise_on_crash:
                 raise faults.SimulatedCrash
         else:
@@ -71,15 +73,22 @@ class InlineContext(JobContext):
         await sync_to_async(self.inject_fault)(name, raise_on_crash=True)
         return value
 
-    def each(self, name: str, items: Any, **options: Any) -> Iterator[Any]:
-        for item in super().each(name, items, **options):
-            yield item
-            self.inject_fault(name, raise_on_crash=True)
+    def atomic_step(self, name: str, func: Any, /, *args: Any, **kwargs: Any) -> Any:
+        value = super().atomic_step(name, func, *args, **kwargs)
+        self.inject_fault(name, raise_on_crash=True)
+        return value
 
-    async def aeach(self, name: str, items: Any, **options: Any) -> AsyncIterator[Any]:
-        async for item in super().aeach(name, items, **options):
-            yield item
-            await sync_to_async(self.inject_fault)(name, raise_on_crash=True)
+    async def aatomic_step(
+        self, name: str, func: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        value = await super().aatomic_step(name, func, *args, **kwargs)
+        await sync_to_async(self.inject_fault)(name, raise_on_crash=True)
+        return value
+
+    def _create_loop(self, name: str, *args: Any) -> ResumableLoop:
+        loop = super()._create_loop(name, *args)
+        loop.after_item = partial(self.inject_fault, name, raise_on_crash=True)
+        return loop
 
     def _wait(self, wait: Wait) -> Any:
         value = super()._wait(self._shorten_if_skipped(wait))

@@ -6,6 +6,7 @@ transaction after a database error.
 """
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -39,7 +40,7 @@ from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Status
-from django_leasequeue.steps.run.runner import BaseStepStore
+from django_leasequeue.steps.run.queries import BaseStepStore
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
@@ -279,7 +280,7 @@ class InlineWorker:
         outcome: Outcome | None = None
         if not context.has_crashed:
             begin = partial(self._send_job_started, run)
-            job.run_began_at = run.started_at
+            job.run_began_at, job.thread_id = run.started_at, threading.get_ident()
             if run.task is not None and run.task.atomic:
                 # Protect the test's transactions from database errors in the task. Skip
                 # the job's own database, where an atomic task already runs in its own

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
+from functools import partial
 from math import isfinite
 from operator import index
 from threading import Event
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -27,6 +29,7 @@ from django_leasequeue.steps.run.generators import (
     run_generator_async,
     run_generator_blocking,
 )
+from django_leasequeue.steps.run.loop_iterators import AsyncLoopIterator, LoopIterator
 from django_leasequeue.steps.run.loops import DEFAULT_BATCH_SIZE, ResumableLoop
 from django_leasequeue.steps.run.runner import StepRunner, check_not_in_event_loop
 from django_leasequeue.steps.run.waits import Wait, pass_or_suspend
@@ -104,6 +107,12 @@ class JobContext(DjangoContext):
     has_ended = False
     #: Internal: the run's outcome, once JobSuspended has been raised in the task.
     suspension: Snoozed | Released | None = None
+    #: Internal: an error of step() or a similar method that fails the run even if the task
+    #: catches it, and whether it fails the job permanently.
+    step_error: Exception | None = None
+    is_step_error_permanent = False
+    #: Internal: the asyncio task that runs an `async def` task.
+    main_task: asyncio.Task[Any] | None = None
     #: Internal: whether the transaction of an atomic task has marked the job as
     #: succeeded. The run no longer needs its lease after that.
     is_settled = False
@@ -423,14 +432,15 @@ class JobContext(DjangoContext):
         """Call the function as a named step, record its result, and return it.
 
         If the job runs again after a retry or a lost worker, a recorded step returns its stored
-        result without calling the function. Names must be unique within a run, including nested
+        result without calling the function. Names must be unique within the job, including nested
         steps. See docs/steps.md.
 
-        If the function raises, the exception propagates and nothing is recorded. Raises
-        TypeError or ValueError if the result is too large or of an unsupported type. Can also raise
-        StepRefused and the exceptions of check().
+        If the function raises, the exception propagates. If the task catches it and moves on,
+        later runs get the same exception. A result that is too large or of an unsupported type
+        fails the job permanently, with TypeError or ValueError. Can also raise StepRefused and
+        the exceptions of check().
         """
-        return self._step_runner.run(name, func, args, kwargs)
+        return self._step_runner.run(name, _bind(name, func, args, kwargs))
 
     async def astep(
         self,
@@ -441,7 +451,41 @@ class JobContext(DjangoContext):
         **kwargs: P.kwargs,
     ) -> T:
         """Async version of step(). It accepts async functions, and runs sync ones in a thread."""
-        return await self._step_runner.arun(name, func, args, kwargs)
+        return await self._step_runner.arun(name, _bind(name, func, args, kwargs))
+
+    def atomic_step(
+        self, name: str, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like step(), but call the function in a transaction that also records the step.
+
+        The function's writes and dispatches on the job's database happen exactly once. They
+        are rolled back if the function raises, or if the run has lost its lease.
+        """
+        return self._step_runner.run(
+            name, _bind(name, func, args, kwargs), is_atomic=True
+        )
+
+    async def aatomic_step(
+        self, name: str, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Async version of atomic_step(). It takes a sync function, and runs it in a thread."""
+        return await self._step_runner.arun(
+            name, _bind(name, func, args, kwargs), is_atomic=True
+        )
+
+    @overload
+    def each(
+        self,
+        name: str,
+        items: QuerySet[Model, T] | Sequence[T],
+        *,
+        batch_size: int = ...,
+    ) -> Iterator[T]: ...
+
+    @overload
+    def each(
+        self, name: str, items: QuerySet[Model, T] | Sequence[T], *, chunk_size: int
+    ) -> Iterator[list[T]]: ...
 
     def each(
         self,
@@ -449,18 +493,34 @@ class JobContext(DjangoContext):
         items: QuerySet[Model, T] | Sequence[T],
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,
-    ) -> Iterator[T]:
+        chunk_size: int | None = None,
+    ) -> Iterator[Any]:
         """Iterate over a queryset or sequence, continuing where the job's last run stopped.
 
         A queryset is read in batches, by ascending primary key. The position is stored and
-        reported as progress after each batch. When the worker shuts down, the loop raises
-        JobSuspended between two items, and the job is released. See docs/long_work.md.
+        reported as progress after each batch. With `chunk_size`, each item is a list of that
+        many rows. Before a shutdown or a timeout, the loop raises JobSuspended between two
+        items, and the job is released. See docs/long_work.md.
 
         Raises TypeError or ValueError for items without a stable order. Can also raise
         StepRefused and the exceptions of check().
         """
         check_not_in_event_loop("each", "async for item in context.aeach(...)")
-        return ResumableLoop(self._step_runner, name, items, batch_size).iterate()
+        return LoopIterator(self._create_loop(name, items, batch_size, chunk_size))
+
+    @overload
+    def aeach(
+        self,
+        name: str,
+        items: QuerySet[Model, T] | Sequence[T],
+        *,
+        batch_size: int = ...,
+    ) -> AsyncIterator[T]: ...
+
+    @overload
+    def aeach(
+        self, name: str, items: QuerySet[Model, T] | Sequence[T], *, chunk_size: int
+    ) -> AsyncIterator[list[T]]: ...
 
     def aeach(
         self,
@@ -468,9 +528,13 @@ class JobContext(DjangoContext):
         items: QuerySet[Model, T] | Sequence[T],
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,
-    ) -> AsyncIterator[T]:
+        chunk_size: int | None = None,
+    ) -> AsyncIterator[Any]:
         """Async version of each(), for `async for`."""
-        return ResumableLoop(self._step_runner, name, items, batch_size).aiterate()
+        return AsyncLoopIterator(self._create_loop(name, items, batch_size, chunk_size))
+
+    def _create_loop(self, name: str, *args: Any) -> ResumableLoop:
+        return ResumableLoop(self._step_runner, name, *args)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
         """Continue the job after a duration, or at a datetime, without holding a thread.
@@ -491,6 +555,7 @@ class JobContext(DjangoContext):
 
         The signal may be sent before this call. Raises SignalTimeout if it hasn't arrived
         after `timeout`, a duration or a datetime. Later runs get the same value or exception.
+        After a timeout, the task can wait for the same signal again.
         """
         check_not_in_event_loop("wait_for", "await context.await_for(...)")
         return self._wait(Wait(StepKind.SIGNAL, name, timeout))
@@ -503,8 +568,8 @@ class JobContext(DjangoContext):
         return run_generator_blocking(pass_or_suspend(self._step_runner, wait))
 
     async def _await(self, wait: Wait) -> Any:
-        self._step_runner.track_asyncio_task()
-        return await run_generator_async(pass_or_suspend(self._step_runner, wait))
+        async with self._step_runner.in_coroutine():
+            return await run_generator_async(pass_or_suspend(self._step_runner, wait))
 
     @property
     def _step_runner(self) -> StepRunner:
@@ -532,6 +597,18 @@ class JobContext(DjangoContext):
         """Record that the run has lost its lease. Only the worker calls this."""
         if self.told_why is None and not self.is_settled:
             self.told_why = why
+
+
+def _bind(
+    name: str, func: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> partial[Any]:
+    """Return a step's function bound to its arguments."""
+    if not callable(func):
+        raise TypeError(
+            f"Step {name!r} got a {type(func).__name__} instead of a function. Don't call the "
+            "function: pass it, as in context.step(name, function, argument)."
+        )
+    return partial(func, *args, **kwargs)
 
 
 def _to_json_number(value: Any) -> Any:

@@ -13,6 +13,7 @@ from django_leasequeue.exceptions import JobFailed, JobRunAborted, SignalTimeout
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.open_steps import advance_wait
+from django_leasequeue.steps.run import parallel
 from django_leasequeue.testing import (
     assert_idempotent,
     moving_clock,
@@ -145,7 +146,9 @@ def test_step_that_catches_the_suspension_is_not_recorded(task):
         assert outcomes() == ["succeeded"] and job.wait() == "yes"
 
 
-def test_step_that_ends_beside_a_sleep_is_recorded():
+def test_step_that_ends_beside_a_sleep_is_recorded(monkeypatch):
+    monkeypatch.setattr(parallel, "MAX_SUSPENSION_DELAY_SECONDS", 0)
+
     async def both(context):
         started, suspended = asyncio.Event(), asyncio.Event()
 

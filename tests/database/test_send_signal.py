@@ -86,7 +86,7 @@ def test_signal_counts_until_a_run_has_found_the_wait_timed_out():
         clock.move(2 * DAY)
         assert first.signal("approval")
         assert outcomes(raises=False) == ["succeeded", "failed"]
-    with pytest.raises(SignalRefused, match="has timed out"):
+    with pytest.raises(SignalRefused, match="has failed"):
         second.signal("approval")
 
 

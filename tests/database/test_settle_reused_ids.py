@@ -131,12 +131,12 @@ def test_both_runs_are_settled_in_one_batch(outcome, new_outcome, order):
 def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     lost, new, _ = create_lost_and_new_runs()
     jobs = Job.objects.all()
-    assert records.get_step_names(jobs, new) == set()
+    assert records.read_records(jobs, new, "") == []
     jobs.record_step(new, "charge", '"ch_new"', 0.1, first=True)
     before = row(new)
     for call in (
-        lambda: records.get_step_names(jobs, lost),
-        lambda: records.get_step_result(jobs, lost, "charge"),
+        lambda: records.read_records(jobs, lost, ""),
+        lambda: records.read_results(jobs, lost, ["charge"]),
         lambda: jobs.record_step(lost, "charge", '"ch_lost"', 0.1, first=True),
     ):
         with pytest.raises(JobRunAborted, match="another job has its id"):
@@ -145,8 +145,8 @@ def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     assert jobs.release(lost.token, [lost.id]) == set()
     assert row(new) == before
     assert not jobs.renew_own(lost)
-    assert records.get_step_names(jobs, new) == {"charge"}
-    assert records.get_step_result(jobs, new, "charge") == "ch_new"
+    assert [record.name for record in records.read_records(jobs, new, "")] == ["charge"]
+    assert records.read_results(jobs, new, ["charge"]) == {"charge": "ch_new"}
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "scheduled", None])

@@ -46,7 +46,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Blocked, StepKind
-from django_leasequeue.steps.run.runner import BaseStepStore
+from django_leasequeue.steps.run.queries import BaseStepStore
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.workflows import predecessors
 from tests.model import reference

@@ -14,8 +14,9 @@ from django_leasequeue import Cancel, Discard, clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
+from django_leasequeue.steps.records import Record
 from django_leasequeue.steps.run import runner
-from django_leasequeue.steps.run.runner import StepStoreUnavailable
+from django_leasequeue.steps.run.queries import StepStoreUnavailable
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run.timeout import RunTimeLimit
@@ -36,13 +37,20 @@ class InMemoryStepStore:
         self.recorded, self.overrides = recorded, list(overrides)
         self.asked, self.firsts = [], []
 
-    def read_step_names(self, job):
-        return self._answer("names", set(self.recorded))
+    def submit(self, query, job, *args):
+        return getattr(self, query.__name__)(job, *args)
 
-    def read_step_result(self, job, name):
-        return self._answer("result", self.recorded[name])
+    def read_records(self, job, after):
+        records = [Record(pk, name, size=1) for pk, name in enumerate(self.recorded)]
+        return self._answer("names", records)
 
-    def record_step(self, job, name, result, seconds, first):
+    def read_results(self, job, names):
+        return self._answer("results", {name: self.recorded[name] for name in names})
+
+    def replace_records(self, job, kind, columns_by_name):
+        return self._answer("errors", True)
+
+    def record_step(self, job, name, result, seconds, first, details):
         answer = self._answer("record", True)
         if answer.done() and answer.exception() is None and answer.result():
             self.recorded[name] = result
@@ -95,7 +103,7 @@ def test_recorded_step_is_returned_without_calling_it():
     job_context = context(store, claims=2)
     assert job_context.step("a", pytest.fail) == {"paid": True}
     assert job_context.step("b", pytest.fail) is None
-    assert store.asked == ["names", "result", "result"]
+    assert store.asked == ["names", "results"]
 
 
 def test_only_the_first_step_recorded_in_a_run_is_flagged_first():
@@ -149,8 +157,8 @@ def test_unstorable_step_result_raises_after_the_call(value, why):
     job_context = context(store)
     with pytest.raises((TypeError, ValueError), match=why) as caught:
         job_context.step("a", lambda: value)
-    assert "a retry would run it again" in caught.value.__notes__[0]
-    assert store.recorded == {}
+    assert "such as an id" in caught.value.__notes__[0]
+    assert store.recorded == {"a": "<not stored>"}
 
 
 def test_corrupt_recorded_result_raises():
@@ -185,12 +193,12 @@ def test_steps_in_threads():
     assert sorted(together(8, step)) == list(range(8))
     assert len(store.recorded) == 8
 
-    def same(number):
-        return job_context.step("same", lambda: calls.append("same"))
+    def call_again():
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(job_context.step, "same", pytest.fail).result()
 
-    ended = together(8, same, return_exceptions=True)
-    assert [type(end) for end in ended].count(StepRefused) == 7
-    assert calls.count("same") == 1
+    with pytest.raises(StepRefused):
+        job_context.step("same", call_again)
 
 
 def test_step_checks_for_cancellation_and_a_lost_lease():

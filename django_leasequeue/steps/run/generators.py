@@ -19,6 +19,8 @@ from django_leasequeue import clock
 # The timeout of a single wait for a function in another thread. The wait is repeated
 # until the function returns.
 _WAIT_TIMEOUT_SECONDS = 60.0
+# A wait for a Mutex is short, since the task's timeout can't interrupt it.
+_LOCK_POLL_SECONDS = 0.2
 
 
 # A generator that yields (future, timeout in seconds) for each wait, and returns a result.
@@ -27,12 +29,14 @@ WaitGenerator = Generator[tuple[Future[Any], float], None, Any]
 
 def run_generator_blocking(generator: WaitGenerator) -> Any:
     """Run a WaitGenerator to completion, blocking this thread, and return its result."""
-    while True:
-        try:
-            future, seconds = next(generator)
-        except StopIteration as done:
-            return done.value
-        wait([future], seconds)
+    # A timeout can interrupt the wait, while the generator holds a Mutex.
+    with contextlib.closing(generator):
+        while True:
+            try:
+                future, seconds = next(generator)
+            except StopIteration as done:
+                return done.value
+            wait([future], seconds)
 
 
 async def run_generator_async(
@@ -129,3 +133,43 @@ async def _await_future(future: Future[Any], seconds: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await done.wait()
+
+
+def call_sync(function: Callable[..., Any], *args: Any) -> WaitGenerator:
+    """Call a function that uses the task's database connections, and return its result."""
+    if not is_in_event_loop():
+        return function(*args)
+    future = asyncio.run_coroutine_threadsafe(
+        sync_to_async(function)(*args), asyncio.get_running_loop()
+    )
+    yield from _wait_until_done(future)
+    return future.result()
+
+
+def is_in_event_loop() -> bool:
+    """Return whether this thread is running an event loop."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+class Mutex:
+    """A lock that threads and coroutines can share."""
+
+    def __init__(self) -> None:
+        # Holds at most one future, which completes when the lock is released.
+        self._holder: dict[None, Future[None]] = {}
+
+    def run(self, generator: WaitGenerator) -> WaitGenerator:
+        """Run a generator while holding the lock, and return its result."""
+        released: Future[None] = Future()
+        try:
+            while (holder := self._holder.setdefault(None, released)) is not released:
+                yield holder, _LOCK_POLL_SECONDS
+            return (yield from generator)
+        finally:
+            if self._holder.get(None) is released:
+                self._holder.clear()
+                released.set_result(None)

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.db import DataError, Error, IntegrityError
 
-from django_leasequeue.steps.run.runner import BaseStepStore, StepStoreUnavailable
+from django_leasequeue.steps.run.queries import BaseStepStore, StepStoreUnavailable
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.shared_connections import share_connections

@@ -15,8 +15,8 @@ The first matching rule applies:
 - Snooze: the job runs again later without using up an attempt.
 - Cancel: the job is cancelled without using up an attempt.
 - Retry: a failed attempt, which is retried after the requested delay.
-- Discard, UnsupportedResult, SignalTimeout, or a class in `discard_on`: the job fails
-  permanently.
+- Discard, UnsupportedResult, SignalTimeout, StepRefused, a step's unstorable result, or a
+  class in `discard_on`: the job fails permanently.
 - A class that is not in `retry_on`, if that option is set: the job fails permanently.
 - Everything else, including SystemExit and KeyboardInterrupt: a failed attempt.
 
@@ -25,6 +25,7 @@ exception group contains an exception such as Retry or Cancel, the rule for that
 exception applies. Otherwise a group is retried only if each of its members would be.
 """
 
+from asyncio import CancelledError
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
@@ -43,6 +44,7 @@ from django_leasequeue.exceptions import (
     Retry,
     SignalTimeout,
     Snooze,
+    StepRefused,
     TransactionLeftOpen,
     UnknownTask,
     UnsupportedResult,
@@ -108,6 +110,8 @@ def get_outcome_for_return_value(
     """
     if context.limit.is_exceeded:
         return timeout_outcome(job, task, context, None)
+    if context.step_error is not None:
+        return get_outcome_for_exception(job, task, context, context.step_error)
     if context.suspension is not None:
         _warn_unless_suspension_propagated(job, None)
         return context.suspension
@@ -129,6 +133,8 @@ def get_outcome_for_exception(
     job: ClaimedJob, task: TaskOptions, context: JobContext, error: BaseException
 ) -> Outcome:
     """Return the outcome of a run whose task raised `error`. See the module docstring."""
+    if (steps := context.end()) is not None:
+        error = steps.handle_task_error(error)
     if isinstance(error, BaseExceptionGroup):
         error = find_control_exception(error)
     match error:
@@ -158,7 +164,9 @@ def get_outcome_for_exception(
             return failed_attempt_outcome(job, task, error)
         case Retry(delay=delay):
             return retry_outcome(job, task, error, delay)
-        case Discard() | UnsupportedResult() | SignalTimeout():
+        case _ if error is context.step_error and context.is_step_error_permanent:
+            return permanent_failure_outcome(job, error)
+        case Discard() | UnsupportedResult() | SignalTimeout() | StepRefused():
             return permanent_failure_outcome(job, error)
     if not _is_retryable(error, task.retry_on, task.discard_on):
         return permanent_failure_outcome(job, error)
@@ -188,7 +196,8 @@ def _warn_unless_suspension_propagated(
 ) -> None:
     """Log a warning if the task returned or raised another exception after JobSuspended."""
     if error is not None and all(
-        isinstance(member, JobSuspended) for member in _flatten_exception_group(error)
+        isinstance(member, JobSuspended | CancelledError)
+        for member in _flatten_exception_group(error)
     ):
         return
     text = (

@@ -316,7 +316,7 @@ async def _await_async_task(
     `caller` is the worker's asyncio.Task that awaits this coroutine, if there is one.
     """
     async with middleware or nullcontext():
-        limit = context.limit
+        limit, context.main_task = context.limit, asyncio.current_task()
         previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
         limit.start()
         try:
@@ -341,6 +341,7 @@ async def _await_async_task(
                 )
             return outcome
         finally:
+            context.main_task = None
             _end_time_limit_unless_exceeded(limit)
             origins.restore_dispatch_origin(previous_origin)
 

@@ -1,0 +1,321 @@
+"""Record the errors that a task has caught from its steps, and raise them again in later runs.
+
+An error is stored when the task reaches its next step, loop, sleep or wait. Each failed
+call has its own record, so a task can call a step again. If the attempt then fails, the
+errors that are to blame are reopened: their records are deleted, and the retry calls those
+steps again. A step that fails reopens the errors inside its function in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from django_leasequeue import clock
+from django_leasequeue.outcomes import Snoozed
+from django_leasequeue.states import StepKind
+from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH
+from django_leasequeue.steps.open_steps import replace_records
+from django_leasequeue.steps.records import Record
+from django_leasequeue.steps.run import blame, objects
+from django_leasequeue.steps.run.generators import Mutex, WaitGenerator
+from django_leasequeue.steps.run.places import Item, Scope, get_item_numbers
+
+if TYPE_CHECKING:
+    from django_leasequeue.steps.run.runner import StepRunner
+
+MAX_ERROR_BYTES = 100_000
+# Seconds by which a step's cancellation may come later than it did in the earlier run.
+CANCELLATION_MARGIN_SECONDS = 5.0
+# Limits the size of one transaction, since many parallel steps can fail together.
+_MAX_RECORDS_PER_WRITE = 100
+
+
+@dataclass(eq=False)
+class CaughtError:
+    """An error that a step has raised in this run, and what the task has done since."""
+
+    record_name: str
+    step: str
+    items: list[Item]
+    #: The number of sleeps and waits that the run had reached before the error.
+    pauses: int
+    #: Whether the task has reached another step, loop or wait.
+    is_followed: bool = False
+    #: Whether the task has done so while handling the error.
+    has_fallback: bool = False
+    #: Whether a later call of the step, or a step that encloses it, has succeeded.
+    is_final: bool = False
+
+
+class CaughtErrors:
+    """The errors of one run's steps."""
+
+    def __init__(self, steps: StepRunner) -> None:
+        self._steps = steps
+        #: The number of sleeps and waits that the run has reached.
+        self.pauses = 0
+        #: The modules that count as the task's own code.
+        self.task_modules = {
+            getattr(steps.context.task and steps.context.task.func, "__module__", None)
+        }
+        # The errors that this run has raised or replayed, by the name of their record.
+        self._raised: dict[str, CaughtError] = {}
+        self._raised_by_step: dict[str, list[CaughtError]] = defaultdict(list)
+        self._unfollowed: list[CaughtError] = []
+        # The columns of the records to insert, or None for a record to delete.
+        self._unsaved: dict[str, dict[str, Any] | None] = {}
+        self._mutex = Mutex()
+
+    # Following the task
+
+    def note_step(self, name: str) -> None:
+        """Note that the task has reached a step, a loop or a wait for a signal."""
+        for caught in self._get(blame.find_causes(sys.exception(), with_context=True)):
+            caught.has_fallback = True
+        unfollowed, self._unfollowed = self._unfollowed, []
+        for caught in unfollowed:
+            caught.is_followed = caught.step != name
+            if not caught.is_followed:
+                self._unfollowed.append(caught)
+
+    def note_pause(self) -> None:
+        """Note that the task has reached a sleep or a wait for a signal."""
+        self.pauses += 1
+
+    def note_success(self, name: str, scope: Scope | None = None) -> None:
+        """Note that a step has a result, so that its errors are never reopened."""
+        for caught in (
+            *self._raised_by_step.get(name, ()),
+            *(scope.errors if scope else ()),
+        ):
+            caught.is_final = True
+
+    def note_item_done(self, item: Item) -> None:
+        """Note that the task has finished an item of a loop."""
+        for caught in item.errors:
+            caught.has_fallback |= caught.is_followed
+
+    def note_failure(self, scope: Scope, error: BaseException) -> None:
+        """Note that a step's function has raised an exception."""
+        if not self._can_record(error):
+            return
+        self._reopen_blamed(error, scope)
+        self.rewind(scope.errors)
+        self._steps.journal.skip(scope.name)
+        if not isinstance(error, asyncio.CancelledError):
+            description = objects.Describer(MAX_ERROR_BYTES).describe(error)
+            self._record(scope.name, error, {"error": description})
+
+    @contextlib.contextmanager
+    def record_cancellation(self, name: str) -> Iterator[None]:
+        """Record it if the task cancels an async step, as with asyncio.timeout()."""
+        started_at, earlier = clock.now(), self.count_failed_calls(name)
+        try:
+            yield
+        except asyncio.CancelledError as error:
+            if self.count_failed_calls(name) > earlier:
+                blame.set_record_name(error, self._raised_by_step[name][-1].record_name)
+            elif self._can_record(error):
+                self._record(name, error, {"cancelled_after": clock.now() - started_at})
+                # A function in a thread can't be cancelled, and may have a result.
+                self._steps.journal.expire()
+            raise
+
+    def count_failed_calls(self, name: str) -> int:
+        """Return how often the step has raised an error in this run."""
+        return len(self._raised_by_step.get(name, ()))
+
+    def _get(self, record_names: Iterable[str]) -> set[CaughtError]:
+        return {caught for name in record_names if (caught := self._raised.get(name))}
+
+    def _add(self, record_name: str, step: str) -> CaughtError:
+        scopes = self._steps.scopes
+        caught = CaughtError(record_name, step, scopes.get_items(), self.pauses)
+        self._raised[record_name] = caught
+        self._raised_by_step[step].append(caught)
+        self._unfollowed.append(caught)
+        self.task_modules.add(blame.get_calling_module())
+        for scope in scopes.get():
+            scope.errors.append(caught)
+        return caught
+
+    # Recording and replaying
+
+    def _can_record(self, error: BaseException) -> bool:
+        context = self._steps.context
+        return not (
+            isinstance(error, blame.INTERRUPTIONS)
+            or context.has_ended
+            or context.limit.was_interrupted
+            or context.step_error is not None
+            or (context.suspension is not None and not isinstance(error, Exception))
+        )
+
+    def _record(self, step: str, error: BaseException, details: dict[str, Any]) -> None:
+        # Workers of earlier releases look records up by the step's name, and miss this one.
+        name = f"{StepKind.ERROR}#{secrets.token_hex(6)}:{step}"[:MAX_STEP_NAME_LENGTH]
+        blame.set_record_name(error, name)
+        self._add(name, step)
+        details |= {"step": step, **self._steps.journal.describe_place()}
+        self._unsaved[name] = {"result": type(error).__name__, "details": details}
+
+    def save(self) -> WaitGenerator:
+        """Store the new errors, and delete the reopened ones."""
+        if self._unsaved:
+            yield from self._mutex.run(self._save())
+
+    def _save(self) -> WaitGenerator:
+        while changes := dict(list(self._unsaved.items())[:_MAX_RECORDS_PER_WRITE]):
+            yield from self._steps.queries.write(
+                replace_records, StepKind.ERROR, changes
+            )
+            for name, columns in changes.items():
+                if self._unsaved[name] is columns:
+                    del self._unsaved[name]
+
+    def replay(self, name: str) -> WaitGenerator:
+        """Return the error that this call of the step has raised in an earlier run, if any."""
+        journal = self._steps.journal
+        # A worker of an earlier release has ignored the errors, and followed the result.
+        if name in journal.records and journal.records[name].details is None:
+            return None
+        for record in journal.errors.get(name, ()):
+            if record.name in self._raised or journal.get_other_place(record):
+                continue
+            journal.skip(name)
+            caught = self._add(record.name, name)
+            if (seconds := record.details.get("cancelled_after")) is not None:
+                # Only the task can cancel the step in a way that the task recognizes.
+                yield from self._steps.queries.sleep(
+                    seconds + CANCELLATION_MARGIN_SECONDS
+                )
+                self._raised_by_step[name].remove(caught)
+                self._reopen(caught)
+                continue
+            on_missing = partial(self._report_missing, record)
+            error = objects.rebuild(record.details["error"], on_missing)
+            if type(error) is objects.Placeholder:
+                on_missing("exception")
+            blame.set_record_name(error, record.name)
+            return error
+        return None
+
+    def rewind(self, errors: Iterable[CaughtError]) -> None:
+        """Replay these errors once more, because the task repeats the code that caught them."""
+        for caught in errors:
+            if self._raised.pop(caught.record_name, None):
+                with contextlib.suppress(ValueError):
+                    self._raised_by_step[caught.step].remove(caught)
+
+    def get_items_to_replay(self, loop: str) -> set[int | None]:
+        """Return the numbers of a loop's items that have errors which this run hasn't raised."""
+        return {
+            get_item_numbers(record.place).get(loop)
+            for records in self._steps.journal.errors.values()
+            for record in records
+            if record.name not in self._raised
+        }
+
+    def _report_missing(self, record: Record, class_name: str) -> NoReturn:
+        if not self._steps.context.has_ended:
+            self._abandon_replay(record, f"the {class_name} object")
+            self._steps.check_not_suspended()
+        objects.raise_attribute_error(class_name)
+
+    def _abandon_replay(self, record: Record, missing: str) -> None:
+        """End the run, because the task needs a part of an error that couldn't be rebuilt.
+
+        The next run calls the step again, unless other steps have followed from its error.
+        """
+        steps, step = self._steps, record.details["step"]
+        records = steps.journal.records
+        if step not in records and (
+            not steps.results.is_first
+            or any(r.kind is None and r.pk > record.pk for r in records.values())
+        ):
+            steps.refuse(
+                step,
+                f"the task needs {missing} of the error that the step raised in an earlier "
+                "run, which can't be rebuilt. Catch the error inside the step's function, "
+                "and return the values that the task needs",
+            )
+            return
+        for caught in self._raised_by_step[step]:
+            self._reopen(caught)
+        self._unsaved |= {other.name: None for other in steps.journal.errors[step]}
+        steps.set_suspension(Snoozed(timedelta(0)))
+
+    # Reopening
+
+    def note_task_failure(self, error: BaseException) -> None:
+        """Prepare the retry of an attempt whose task has raised an exception."""
+        records = self._steps.journal.records
+        if objects.has_unknown_class(error) and (
+            names := blame.find_causes(error) & records.keys()
+        ):
+            self._abandon_replay(records[names.pop()], "the class")
+        elif kept := self._reopen_blamed(error):
+            with contextlib.suppress(AttributeError):  # The exception may be frozen.
+                error.add_note(
+                    f"The task had handled an error of its step {kept[0].step!r}, so a retry "
+                    "doesn't call that step again. If it should, use `raise ... from error`."
+                )
+
+    def _reopen_blamed(
+        self, error: BaseException, scope: Scope | None = None
+    ) -> list[CaughtError]:
+        """Reopen the errors that may have caused an exception in a step's function or the task.
+
+        If the task has raised the exception by itself, return the errors that stay decided.
+        """
+        errors = list(self._raised.values()) if scope is None else scope.errors
+        errors = [caught for caught in errors if not caught.is_final]
+        blamed = self._get(blame.find_causes(error))
+        is_own = not blamed and blame.is_raised_in(self.task_modules, error)
+        if is_own:
+            handling = self._get(blame.find_causes(error, with_context=True))
+            blamed = {caught for caught in handling if not self._is_long_past(caught)}
+            is_own = not blamed
+        if errors and (is_own or blamed):
+            for collected in map(self._get, blame.find_collections(error)):
+                if is_own or collected & blamed:
+                    blamed |= collected
+        kept = []
+        for caught in errors:
+            if caught in blamed or self._is_unhandled(caught, is_own):
+                self._reopen(caught)
+            elif is_own:
+                kept.append(caught)
+        if is_own:
+            for name, loop in tuple(self._steps.loops.items()):
+                if scope is None or name in scope.names:
+                    loop.reopen_break()
+        return kept
+
+    def _is_long_past(self, caught: CaughtError) -> bool:
+        """Return whether the task has both run other steps and paused since the error."""
+        return caught.is_followed and self.pauses > caught.pauses
+
+    def _is_unhandled(self, caught: CaughtError, is_own_failure: bool) -> bool:
+        if caught.has_fallback:
+            return False
+        done_items = [item for item in caught.items if item.is_done]
+        if is_own_failure:
+            # A task that collects the errors of a loop raises after the loop.
+            has_ended = all(item.loop.has_ended for item in done_items)
+            return has_ended and not self._is_long_past(caught)
+        return not (caught.is_followed or done_items or self.pauses > caught.pauses)
+
+    def _reopen(self, caught: CaughtError) -> None:
+        self._unsaved[caught.record_name] = None
+        for item in caught.items:
+            item.loop.reopen(item)

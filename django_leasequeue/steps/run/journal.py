@@ -1,0 +1,209 @@
+"""Load a job's records in a few queries, and give each only to the place that it belongs to."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_leasequeue.fields import BrokenJSON
+from django_leasequeue.states import StepKind
+from django_leasequeue.steps.open_steps import set_details
+from django_leasequeue.steps.records import (
+    RECORDS_PER_QUERY,
+    Record,
+    read_records,
+    read_results,
+)
+from django_leasequeue.steps.reports import remove_kind_prefix
+from django_leasequeue.steps.run.generators import Mutex, WaitGenerator
+from django_leasequeue.steps.run.places import get_code_checksum, get_item_numbers
+
+if TYPE_CHECKING:
+    from django_leasequeue.steps.run.runner import StepRunner
+
+# Limits on the results that one query reads ahead.
+MAX_BATCH_RESULTS, MAX_BATCH_BYTES = 500, 2**21
+
+
+class BegunItem(NamedTuple):
+    """The last item of a loop that has records. See places.Item."""
+
+    number: int
+    previous_key: str | None
+    key: str | None
+    has_steps: bool
+
+
+class Journal:
+    """The records that a job had when its run began, or when the journal last expired."""
+
+    def __init__(self, steps: StepRunner) -> None:
+        self._steps = steps
+        self.records: dict[str, Record] = {}
+        #: The recorded errors by the name of their step, oldest first.
+        self.errors: dict[str, list[Record]] = {}
+        #: The waits that have timed out, by the signal's name and the number of the wait.
+        self.timeouts: dict[str, dict[int, Record]] = defaultdict(dict)
+        #: How many of each signal's timeouts this run has passed.
+        self.passed_timeouts = Counter[str]()
+        self.begun_items: dict[str, BegunItem] = {}
+        self._scopes_with_waits: set[str] = set()
+        # The steps and loops that this run has skipped, each with the numbers of the items
+        # that it enters nevertheless.
+        self._skipped: dict[str, Collection[int]] = {}
+        self._records_with_results: list[Record] = []
+        self._results: dict[str, Any] = {}
+        # A job's first run has nothing to load.
+        self._is_expired = steps.job.claims > 1 or steps.job.has_steps
+        self._mutex = Mutex()
+
+    def expire(self) -> None:
+        """Make load() read the records again, because the run may ask for its own."""
+        self._is_expired = True
+
+    def load(self) -> WaitGenerator:
+        """Read the records if necessary, without their results."""
+        return self._mutex.run(self._load())
+
+    def _load(self) -> WaitGenerator:
+        if not self._is_expired:
+            return
+        self._is_expired = False
+        try:
+            records = page = yield from self._steps.queries.read(read_records, "")
+            while len(page) == RECORDS_PER_QUERY:
+                page = yield from self._steps.queries.read(read_records, page[-1].name)
+                records += page
+            self._index(sorted(records, key=attrgetter("pk")))
+        except BaseException:
+            self._is_expired = True
+            raise
+
+    def _index(self, records: list[Record]) -> None:
+        errors, timeouts = defaultdict(list), Counter[str]()
+        begun_items: dict[str, BegunItem] = {}
+        for record in records:
+            if record.kind == StepKind.ERROR:
+                errors[record.details["step"]].append(record)
+            elif record.has_timed_out:
+                signal = remove_kind_prefix(record.name)
+                timeouts[signal] += 1
+                self.timeouts[signal][timeouts[signal]] = record
+            if record.kind in (StepKind.SLEEP, StepKind.SIGNAL):
+                self._scopes_with_waits.update(record.place)
+            for loop in get_item_numbers(record.place):
+                has_steps = record.kind in (None, StepKind.ERROR)
+                item = BegunItem._make([*record.place[loop], has_steps])
+                begun_items[loop] = max(
+                    item,
+                    begun_items.get(loop, item),
+                    key=attrgetter("number", "has_steps"),
+                )
+        self.records = {record.name: record for record in records}
+        self.errors, self.begun_items = errors, begun_items
+        self._records_with_results = [record for record in records if record.size]
+        self._results = {}
+
+    def read_result(self, record: Record) -> WaitGenerator:
+        """Return a record's result. The next results are read too, as the task will need them."""
+        return self._mutex.run(self._read_result(record))
+
+    def _read_result(self, record: Record) -> WaitGenerator:
+        if not record.size:
+            return None
+        if record.name not in self._results:
+            start = bisect_left(
+                self._records_with_results, record.pk, key=attrgetter("pk")
+            )
+            names, size = [record.name], record.size
+            for later in self._records_with_results[
+                start + 1 : start + MAX_BATCH_RESULTS
+            ]:
+                if (size := size + (later.size or 0)) > MAX_BATCH_BYTES:
+                    break
+                if later.kind != StepKind.ERROR:
+                    names.append(later.name)
+            self._results = yield from self._steps.queries.read(read_results, names)
+        result = self._results.pop(record.name)
+        if isinstance(result, BrokenJSON):
+            raise self._steps.fail(
+                ValueError(f"The recorded result of step {record.name!r} is not JSON.")
+            )
+        return result
+
+    # Places
+
+    @property
+    def code_checksum(self) -> int:
+        """The checksum of the task's code in this process."""
+        task = self._steps.context.task
+        return 0 if task is None else get_code_checksum(task.func)
+
+    def describe_place(self) -> dict[str, Any]:
+        """Return the `Step.details` that tie a new record to the caller's place."""
+        place = self._steps.scopes.get_place()
+        return {"place": place, "code": self.code_checksum} if place else {}
+
+    def skip(self, name: str, except_items: Collection[int] = ()) -> None:
+        """Note that the run passes a step or a loop without asking for the records inside."""
+        self._skipped[name] = except_items
+        if name in self._scopes_with_waits:
+            self._steps.errors.note_pause()
+
+    def find(self, name: str, kind: StepKind | None) -> WaitGenerator:
+        """Return the caller's record, or None. Raise StepRefused if the name isn't unique."""
+        record = self.records.get(name)
+        if record is None:
+            for item in self._steps.scopes.get_items():
+                item.loop.check_can_do_new_work(item, name)
+            return None
+        if record.kind != kind:
+            other = f"a record of the kind {record.kind or 'step'!r}"
+            raise self._steps.refuse(
+                name, f"{other} has the same name. Rename one of them"
+            )
+        if other_place := self.get_other_place(record):
+            raise self.refuse_shared_name(name, other_place)
+        details = self.describe_place()
+        if get_item_numbers(details.get("place", {})).keys() - record.place.keys():
+            # The code has moved into a loop, or an earlier release has stored no place.
+            # Without the item, the next item would get this record too.
+            record = record._replace(details={**(record.details or {}), **details})
+            yield from self._steps.queries.write(set_details, record)
+        return record
+
+    def get_other_item(self, record: Record) -> str | None:
+        """Describe the record's place if it is another item of a loop that encloses the caller."""
+        numbers = get_item_numbers(record.place)
+        for item in self._steps.scopes.get_items():
+            if numbers.get(item.name, item.number) != item.number:
+                return f"for another item of the loop {remove_kind_prefix(item.name)!r}"
+        return None
+
+    def get_other_place(self, record: Record) -> str | None:
+        """Describe the record's place if it isn't the caller's, or else return None."""
+        if other_item := self.get_other_item(record):
+            return other_item
+        # A deploy may have moved the name out of the code that this run has skipped.
+        if not record.place or record.details["code"] != self.code_checksum:
+            return None
+        place, numbers = self._steps.scopes.get_place(), get_item_numbers(record.place)
+        for name in record.place:
+            if (
+                name not in place
+                and name in self._skipped
+                and numbers.get(name) not in self._skipped[name]
+            ):
+                return f"inside {name!r}"
+        return None
+
+    def refuse_shared_name(self, name: str, where: str) -> Exception:
+        """Fail the job because two places use one name, and return the error to raise."""
+        return self._steps.refuse(
+            name,
+            f"its name was already used {where}. Give each call its own name. In a loop, "
+            'include the item, as in f"label:{order.pk}"',
+        )

@@ -1,0 +1,95 @@
+"""The iterators that each() and aeach() return, which notice when the task leaves its loop.
+
+Python doesn't tell an iterator about `break`. But a `for` statement drops its iterator as
+soon as it is left, and the instruction that is running then shows why. If that reason is
+unclear, the loop assumes an exception, and so never gives up its remaining items.
+"""
+
+import dis
+import sys
+from collections.abc import Coroutine
+from types import CodeType
+from typing import Any, Self
+
+from django_leasequeue.steps.run.generators import (
+    WaitGenerator,
+    run_generator_async,
+    run_generator_blocking,
+)
+from django_leasequeue.steps.run.loops import LoopGenerator, NextValue, ResumableLoop
+
+# The instructions with which `break` and `return` drop an iterator. POP_ITER is from Python 3.14.
+_BREAK_INSTRUCTIONS = {"POP_TOP", "POP_ITER"}
+
+
+class _BaseIterator:
+    # The code that has asked for the current item.
+    _caller: CodeType | None = None
+
+    def __init__(self, loop: ResumableLoop) -> None:
+        self._loop, self._generator = loop, loop.iterate()
+
+    def __del__(self) -> None:
+        frame = sys._getframe().f_back
+        self._loop.leave(
+            is_break=frame is not None
+            and frame.f_code is self._caller
+            and dis.opname[frame.f_code.co_code[frame.f_lasti]] in _BREAK_INSTRUCTIONS
+        )
+
+    def close(self) -> None:
+        """Stop iterating, like a generator's close()."""
+        self._generator.close()
+        self._loop.leave(is_break=False)
+
+
+class LoopIterator(_BaseIterator):
+    """The iterator of each()."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        self._caller = sys._getframe(1).f_code
+        if (
+            found := run_generator_blocking(_advance(self._loop, self._generator))
+        ) is None:
+            raise StopIteration
+        return found.value
+
+
+class AsyncLoopIterator(_BaseIterator):
+    """The iterator of aeach(). An async generator would be finalized only later."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __anext__(self) -> Coroutine[Any, Any, Any]:
+        self._caller = sys._getframe(1).f_code
+        return self._get_next()
+
+    async def _get_next(self) -> Any:
+        async with self._loop.steps.in_coroutine():
+            found = await run_generator_async(_advance(self._loop, self._generator))
+        if found is None:
+            raise StopAsyncIteration
+        return found.value
+
+    async def aclose(self) -> None:
+        """Async version of close()."""
+        self.close()
+
+
+def _advance(loop: ResumableLoop, generator: LoopGenerator) -> WaitGenerator:
+    """Run the loop up to its next value and return that, or None at the end."""
+    try:
+        for event in generator:
+            if isinstance(event, NextValue):
+                return event
+            yield event
+    except BaseException:
+        generator.close()
+        loop.leave(is_break=False)
+        raise
+    loop.leave(is_break=False)
+    return None

@@ -1,0 +1,280 @@
+"""Store objects that JSON can't hold, such as exceptions, and rebuild them in a later run.
+
+A description is a list that starts with a tag. Nothing is pickled or imported: classes
+are looked up among those that the process has loaded, and `__init__()` isn't called. A
+part that can't be stored is rebuilt as a Placeholder, which reports any use of it.
+"""
+
+import contextlib
+import inspect
+from collections.abc import Callable
+from enum import Enum
+from types import MemberDescriptorType
+from typing import Any, NoReturn
+
+from django.apps import apps
+from django.utils.functional import Promise
+
+from django_leasequeue.conf import conf
+from django_leasequeue.dedup import DispatchOutcome
+from django_leasequeue.managers import Dispatch
+from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks.tracebacks import safe_str
+
+Description = list[Any]
+#: Called with the name of a class, when the task needs an instance that wasn't stored.
+OnMissing = Callable[[str], NoReturn]
+
+MAX_DEPTH, MAX_MESSAGE_LENGTH = 8, 10_000
+# The attribute that marks the exception classes that rebuild() creates.
+_SUBSTITUTE = "_leasequeue_substitute"
+_COLLECTIONS = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+# The attributes that are kept of an object that can't be stored, such as an HTTP response.
+# Others could hold credentials.
+_KEPT_ATTRIBUTES = ("id", "code", "reason", "status", "status_code")
+# The columns that are kept of a dispatched job. The others are loaded on first use.
+_JOB_COLUMNS = ("id", "nonce", "queue", "task", "status")
+# What enqueue() of django.tasks and delay() of Celery return. Neither may be installed.
+_TASK_RESULT_CLASSES = {"TaskResult", "AsyncResult"}
+
+
+class Describer:
+    """Describes one value, in about `max_bytes`. `is_complete` is False if parts were left out."""
+
+    def __init__(self, max_bytes: float) -> None:
+        self.is_complete = True
+        self._remaining_bytes = max_bytes
+
+    def describe(self, value: Any, parents: tuple[Any, ...] = ()) -> Description:
+        """Return a description of the value that can be stored as typed JSON."""
+        kind = type(value)
+        self._remaining_bytes -= len(kind.__name__)
+        if (
+            kind is not Placeholder
+            and len(parents) < MAX_DEPTH
+            and self._remaining_bytes > 0
+        ):
+            # Whatever a foreign object raises, the rest of the value is still worth storing.
+            with contextlib.suppress(Exception):
+                return self._describe_by_type(value, parents)
+        self.is_complete = False
+        return ["missing", kind.__name__, {}]
+
+    def _describe_by_type(self, value: Any, parents: tuple[Any, ...]) -> Description:
+        def describe(part: Any) -> Description:
+            return self.describe(part, (*parents, value))
+
+        # Avoid isinstance(), which evaluates lazy objects.
+        kind = type(value)
+        if issubclass(kind, BaseException):
+            # A ValidationError contains itself.
+            errors = [
+                id(parent) for parent in parents if isinstance(parent, BaseException)
+            ]
+            if id(value) in errors:
+                return ["parent", errors.index(id(value))]
+            classes = [_get_path(base) for base in kind.__mro__]
+            state = {name: describe(part) for name, part in _get_state(value).items()}
+            return ["exception", classes, safe_str(value)[:MAX_MESSAGE_LENGTH], state]
+        if kind is Dispatch:
+            columns = {name: getattr(value.job, name) for name in _JOB_COLUMNS}
+            columns["status"] = str(columns["status"])
+            return ["dispatch", value.job._state.db, columns, value.outcome.value]
+        if kind is dict:
+            return ["dict", [describe(part) for pair in value.items() for part in pair]]
+        if kind in _COLLECTIONS.values():
+            return [kind.__name__, [describe(part) for part in value]]
+        if issubclass(kind, Enum):
+            return ["enum", _get_path(kind), describe(value.value)]
+        if kind is bytes:
+            return ["bytes", describe(value.hex())]
+        scalar = str(value) if issubclass(kind, Promise) else value
+        try:
+            limit = int(min(self._remaining_bytes, conf.max_result_bytes))
+            text = serialization.dump(
+                scalar, label="value", max_bytes=limit, typed=True
+            )
+        except TypeError:
+            self.is_complete = False
+            kept = {
+                name: _get_plain_attribute(value, name) for name in _KEPT_ATTRIBUTES
+            }
+            parts = {
+                name: describe(part) for name, part in kept.items() if part is not None
+            }
+            return ["missing", kind.__name__, parts]
+        self._remaining_bytes -= len(text)
+        return ["json", serialization.load(text)]
+
+
+def _get_plain_attribute(value: object, name: str) -> int | str | None:
+    """Return an integer or string attribute, without calling a property."""
+    part = inspect.getattr_static(value, name, None)
+    if type(part) is MemberDescriptorType:
+        part = getattr(value, name, None)
+    return part if issubclass(type(part), int | str) else None
+
+
+def _get_path(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _get_state(error: BaseException) -> dict[str, Any]:
+    """Return an exception's attributes, including those in slots, such as `errno`."""
+    state = {"args": error.args}
+    for kind in type(error).__mro__:
+        for name, slot in vars(kind).items():
+            if type(slot) is MemberDescriptorType and hasattr(error, name):
+                state[name] = getattr(error, name)
+    if isinstance(error, OSError):
+        # An OSError prints its filename once that is set, even to None.
+        state = {name: part for name, part in state.items() if part is not None}
+    return state | vars(error) | {"__cause__": error.__cause__}
+
+
+def is_dispatch_result(value: object) -> bool:
+    """Return whether the value is the result of a dispatch, or a list of such results."""
+    results: Any = value if type(value) in (list, tuple) else [value]
+    return bool(results) and all(
+        type(result) is Dispatch
+        or any(kind.__name__ in _TASK_RESULT_CLASSES for kind in type(result).__mro__)
+        for result in results
+    )
+
+
+def rebuild(
+    description: Description,
+    on_missing: OnMissing,
+    errors: tuple[BaseException, ...] = (),
+) -> Any:
+    """Return the value that a Describer has described."""
+
+    def build(part: Description) -> Any:
+        return rebuild(part, on_missing, errors)
+
+    match description:
+        case ["json", value]:
+            return value
+        case ["dict", parts]:
+            return dict(
+                zip(map(build, parts[::2]), map(build, parts[1::2]), strict=True)
+            )
+        case [name, parts] if name in _COLLECTIONS:
+            return _COLLECTIONS[name](map(build, parts))
+        case ["bytes", ["json", text]]:
+            return bytes.fromhex(text)
+        case ["enum", path, value]:
+            with contextlib.suppress(KeyError, ValueError):
+                return _get_loaded_classes(Enum)[path][-1](build(value))
+        case ["parent", index] if index < len(errors):
+            return errors[index]
+        case ["exception", classes, message, state]:
+            # The class may need arguments for __new__(), or forbid subclasses.
+            with contextlib.suppress(Exception):
+                return _rebuild_exception(classes, message, state, on_missing, errors)
+        case ["dispatch", database, columns, outcome]:
+            model = apps.get_model("leasequeue", "Job")
+            names = [
+                f.attname for f in model._meta.concrete_fields if f.attname in columns
+            ]
+            job = model.from_db(database, names, [columns[name] for name in names])
+            return Dispatch(job, DispatchOutcome(outcome))
+        case ["missing", name, parts]:
+            return Placeholder(
+                name, on_missing, {k: build(v) for k, v in parts.items()}
+            )
+    return Placeholder(description[0], on_missing, {})
+
+
+def _rebuild_exception(
+    paths: list[str],
+    message: str,
+    state: dict[str, Description],
+    on_missing: OnMissing,
+    parents: tuple[BaseException, ...],
+) -> BaseException:
+    loaded = _get_loaded_classes(BaseException)
+    # A class that is defined in a function exists once for each call of the function. If
+    # the class isn't loaded at all, the task can only catch its bases.
+    bases = loaded.get(paths[0]) or [k for path in paths for k in loaded.get(path, ())]
+
+    def build(kind: Any, on_missing: OnMissing) -> Any:
+        if issubclass(kind, BaseExceptionGroup):
+            parts = [
+                rebuild(state[name], on_missing) for name in ("message", "exceptions")
+            ]
+            return BaseExceptionGroup.__new__(kind, *parts)
+        # A __new__() that is written in Python may require arguments.
+        new = next(k.__new__ for k in kind.__mro__ if inspect.isbuiltin(k.__new__))
+        error = new(kind)
+        for name, part in state.items():
+            with contextlib.suppress(AttributeError, TypeError):
+                BaseException.__setattr__(
+                    error, name, rebuild(part, on_missing, (*parents, error))
+                )
+        return error
+
+    if len(bases) == 1:
+        with contextlib.suppress(Exception):
+            if (
+                str(build(bases[0], raise_attribute_error))[:MAX_MESSAGE_LENGTH]
+                == message
+            ):
+                return build(bases[0], on_missing)
+    module, _, name = paths[0].rpartition(".")
+    namespace = {
+        "__module__": module,
+        "__str__": lambda error: message,
+        # Whether the class stands for one that this process hasn't loaded.
+        _SUBSTITUTE: paths[0] not in loaded,
+    }
+    return build(type(name, tuple(bases), namespace), on_missing)
+
+
+def has_unknown_class(error: BaseException) -> bool:
+    """Return whether an exception was rebuilt from the bases of its class only."""
+    return vars(type(error)).get(_SUBSTITUTE, False)
+
+
+def _get_loaded_classes(base: type) -> dict[str, list[Any]]:
+    """Return a class and its subclasses by path, without those that rebuild() has created."""
+    classes: dict[str, list[Any]] = {}
+    remaining = [base]
+    for kind in remaining:
+        if _SUBSTITUTE not in vars(kind) and kind not in classes.setdefault(
+            _get_path(kind), []
+        ):
+            classes[_get_path(kind)].append(kind)
+            remaining += type.__subclasses__(kind)
+    return classes
+
+
+def raise_attribute_error(name: str) -> NoReturn:
+    """Report the use of a Placeholder without affecting the job."""
+    raise AttributeError(f"The {name} object was not stored.")
+
+
+class Placeholder:
+    """Stands for an object that wasn't stored, and calls `on_missing` when it is used."""
+
+    def __init__(
+        self, name: str, on_missing: OnMissing, attributes: dict[str, Any]
+    ) -> None:
+        self._name, self._on_missing = name, on_missing
+        vars(self).update(attributes)
+
+    def __repr__(self) -> str:
+        return f"<{self._name} that was not stored>"
+
+    def __getattr__(self, name: str) -> NoReturn:
+        # Libraries probe objects for special names.
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._report_use()
+
+    def _report_use(self, *args: Any, **kwargs: Any) -> NoReturn:
+        self._on_missing(self._name)
+
+    __bool__ = __call__ = __eq__ = __getitem__ = __len__ = __str__ = _report_use
+    __float__ = __index__ = __lt__ = __le__ = __gt__ = __ge__ = _report_use
+    __hash__ = object.__hash__

@@ -1,0 +1,119 @@
+"""Record the value that a step has returned, and give it to later runs.
+
+A step that has returned always gets a record, so that it is never called again. If its
+value isn't JSON, the record describes the value in `details`. Its `result` is then a text
+that is deliberately invalid JSON, which workers of earlier releases refuse.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from django_leasequeue import clock
+from django_leasequeue.conf import conf
+from django_leasequeue.steps.records import record_step
+from django_leasequeue.steps.run import objects
+from django_leasequeue.steps.run.generators import WaitGenerator
+from django_leasequeue.tasks import serialization
+
+if TYPE_CHECKING:
+    from django_leasequeue.steps.run.runner import StepRunner
+
+_ADVICE = "Make the step's function return None or a small value, such as an id"
+
+
+class SerializedResult(NamedTuple):
+    """The value that the task gets from a step, and the columns that store it."""
+
+    value: Any
+    text: str
+    details: dict[str, Any]
+
+
+class StepResults:
+    """The results of one run's steps."""
+
+    def __init__(self, steps: StepRunner) -> None:
+        self._steps = steps
+        #: Whether the run has yet to record a step. See records.record_step().
+        self.is_first = True
+
+    def record(
+        self, name: str, value: Any, started_at: float, details: dict[str, Any]
+    ) -> WaitGenerator:
+        """Record a step's result, and return the value for the task."""
+        steps, seconds, failure = self._steps, clock.now() - started_at, None
+        try:
+            result = serialize_result(name, value)
+        except (TypeError, ValueError) as error:
+            failure = steps.fail(error, permanently=True)
+            if inspect.iscoroutine(value) or inspect.isgenerator(value):
+                raise  # The work hasn't been done.
+            error.add_note(
+                "The step has run. resume(keep_steps=True) continues after it, provided that "
+                "the task doesn't use the value."
+            )
+            missing = {
+                "object": ["missing", type(value).__name__, {}],
+                "failed_in": steps.job.round,
+            }
+            result = SerializedResult(None, "<not stored>", missing)
+        yield from steps.queries.write(
+            record_step,
+            name,
+            result.text,
+            seconds,
+            self.is_first,
+            details | result.details,
+        )
+        self.is_first = False
+        if failure is not None:
+            raise failure
+        return result.value
+
+    def load(self, name: str) -> WaitGenerator:
+        """Return the result of a step that has a record."""
+        record = self._steps.journal.records[name]
+        if "object" not in (record.details or {}):
+            return (yield from self._steps.journal.read_result(record))
+        description = record.details["object"]
+        # The worker was lost before it could fail the job.
+        if record.details.get("failed_in") == self._steps.job.round:
+            self._refuse_missing(name, description[1])
+        return objects.rebuild(description, partial(self._refuse_missing, name))
+
+    def _refuse_missing(self, name: str, class_name: str) -> NoReturn:
+        why = f"it returned a {class_name} in an earlier run, which was not stored. {_ADVICE}"
+        raise self._steps.refuse(name, why)
+
+
+def serialize_result(name: str, value: Any) -> SerializedResult:
+    """Serialize a step's result, or raise TypeError or ValueError.
+
+    If the result had to be converted for JSON, the task gets the converted form. It then
+    sees the same value now as when a retry loads it.
+    """
+    if objects.is_dispatch_result(value):
+        description = objects.Describer(inf).describe(value)
+        return SerializedResult(value, "<dispatched>", {"object": description})
+    dump = partial(
+        serialization.dump,
+        value,
+        label=f"step {name!r}",
+        max_bytes=conf.max_result_bytes,
+        typed=True,
+    )
+    try:
+        if inspect.iscoroutine(value):
+            value.close()  # Avoid Python's "never awaited" warning.
+        with contextlib.suppress(TypeError):
+            return SerializedResult(value, dump(), {})
+        text = dump(convert=True)
+        return SerializedResult(serialization.load(text), text, {})
+    except (TypeError, ValueError) as error:
+        error.add_note(f"{_ADVICE}.")
+        raise
