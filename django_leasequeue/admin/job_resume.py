@@ -38,6 +38,10 @@ from django_leasequeue.admin.job_actions import (
     JobActionsAdmin,
     parse_job_ids,
 )
+from django_leasequeue.admin.job_page import (
+    get_current_long_steps,
+    get_current_round_steps,
+)
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.resume import resume
 from django_leasequeue.models import Job
@@ -348,12 +352,12 @@ def _has_jobs_to_retry(workflow: Workflow) -> bool:
     return bool(workflow.plan().to_retry)
 
 
-def _has_state_to_keep(job: Job) -> bool:
+def _has_state_to_keep(job: AnnotatedJob) -> bool:
     """Return whether the job has steps, or its task may have used the idempotency key."""
     task = registry.find(job.task)
     if task is not None and task.takes_context:
         return True
-    return bool(list_jobs_with_steps(_get_job_table(), [job.pk]))
+    return bool(get_current_round_steps(job) or get_current_long_steps(job))
 
 
 def _summarize_ids(ids: Collection[int]) -> dict[str, Any] | None:

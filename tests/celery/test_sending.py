@@ -70,6 +70,9 @@ def test_interrupted_task_does_not_run_again_after_waiting_for_a_deploy(
     assert run_all() == ["failed"]
     assert type(result.result).__name__ == "WorkerLostError"
 
+    Job.objects.get().resume(keep_steps=True)
+    assert run_all() == ["succeeded"]
+
 
 def test_wrong_arguments_are_refused_by_celery():
     with pytest.raises(TypeError, match="missing 1 required"):

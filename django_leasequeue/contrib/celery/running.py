@@ -60,10 +60,10 @@ def run_job(
                 # The snooze resets context.redelivered.
                 _record_redelivery(context)
             raise Snooze(_UNKNOWN_TASK_DELAY_SECONDS)
+        _forget_redelivery(context)
         raise NotRegistered(name)
     if not may_run_again(task) and _is_redelivered(context):
-        # A resume that keeps the idempotency key must be able to run the task.
-        Record.objects.discard(_get_requeue_key(context))
+        _forget_redelivery(context)
         raise WorkersLost(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
@@ -205,6 +205,11 @@ def _get_requeue_key(context: JobContext) -> str:
 
 def _record_redelivery(context: JobContext) -> None:
     Record.objects.put({_get_requeue_key(context): True}, _REQUEUE_SECONDS)
+
+
+def _forget_redelivery(context: JobContext) -> None:
+    """Let a failing job run again after a resume that keeps its idempotency key."""
+    Record.objects.discard(_get_requeue_key(context))
 
 
 def _is_redelivered(context: JobContext) -> bool:
