@@ -27,6 +27,7 @@ DB_MARKS_BY_DIRECTORY = {
     # when a command starts.
     "crash": pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     "model": pytest.mark.django_db(transaction=True),
+    "programs": pytest.mark.django_db,
     "admin": pytest.mark.django_db,
     # The HTTP server's threads can only see committed data.
     "browser": pytest.mark.django_db(transaction=True),

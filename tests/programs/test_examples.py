@@ -1,0 +1,48 @@
+"""Small programs that once did other work through the queue than in a straight run."""
+
+from textwrap import dedent
+
+import pytest
+
+from tests.programs.comparison import check, list_single_faults
+from tests.programs.execution import FAULT_KINDS, Fault
+
+EXAMPLES = {
+    "caught error before a sleep": """
+        def program(context, shop):
+            try:
+                context.step("charge", shop.work, "charge", error="Declined")
+            except Declined as error:
+                context.sleep("nap", DAY)
+                context.step("invoice", shop.work, "invoice", error.amount)
+    """,
+    "row that stops matching before its item ends": """
+        def program(context, shop):
+            for row in context.each("rows", shop.rows(1)):
+                context.step(f"close:{row.pk}", shop.close, f"close:{row.pk}", 1, pk=row.pk)
+                context.atomic_step(f"book:{row.pk}", shop.book, f"book:{row.pk}")
+    """,
+    "row that is added between two keys": """
+        def program(context, shop):
+            for row in context.each("rows", shop.rows(2)):
+                context.step(f"add:{row.pk}", shop.add_row, f"add:{row.pk}", 2)
+    """,
+}
+examples = pytest.mark.parametrize(
+    "source",
+    [dedent(source).strip() for source in EXAMPLES.values()],
+    ids=list(EXAMPLES),
+)
+
+
+@examples
+def test_faults_at_all_points_together(source):
+    for kind in FAULT_KINDS:
+        check(source, Fault(kind))
+
+
+@pytest.mark.slow
+@examples
+def test_each_fault_alone(source):
+    for fault in list_single_faults(check(source, Fault())):
+        check(source, fault)

@@ -1,0 +1,37 @@
+"""Random tasks do the same work through the queue as they do as plain Python.
+
+Each seed generates one program. Set LEASEQUEUE_TEST_SEEDS to a range, such as "500-900",
+to run others. A failure prints the shrunk program, which belongs in test_examples.py.
+"""
+
+import os
+from random import Random
+
+import pytest
+
+from tests.programs.comparison import check, list_single_faults
+from tests.programs.execution import FAULT_KINDS, Fault
+from tests.programs.generator import generate
+
+FIRST_SEED, LAST_SEED = map(
+    int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-25").split("-")
+)
+SEEDS = range(FIRST_SEED, LAST_SEED + 1)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_some_faults(seed):
+    source = generate(seed)
+    faults = list_single_faults(check(source, Fault()))
+    check(source, Fault(FAULT_KINDS[seed % len(FAULT_KINDS)]))
+    for fault in Random(seed).sample(faults, min(len(faults), 2)):
+        check(source, fault)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS[::10])
+def test_every_fault_at_every_point(seed):
+    source = generate(seed)
+    faults = list_single_faults(check(source, Fault()))
+    for fault in [*map(Fault, FAULT_KINDS), *faults]:
+        check(source, fault)
