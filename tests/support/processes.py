@@ -33,8 +33,8 @@ def _read_proc_stats(pattern):
             continue  # The process has just exited.
 
 
-def freeze(*pids):
-    """Suspend processes with SIGSTOP at a moment when none of them holds a lock on a job."""
+def suspend(*pids):
+    """Suspend processes with SIGSTOP, whatever locks they hold."""
 
     def are_stopped():
         states = [
@@ -45,12 +45,18 @@ def freeze(*pids):
         assert set(states) <= set("TZX"), states
         return True
 
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    # A thread may finish its current system call before it stops.
+    eventually(are_stopped)
+
+
+def freeze(*pids, job_id=None):
+    """Suspend processes at a moment when none holds a lock on the job, by default on any job."""
+
     def try_to_freeze():
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
-        # A thread may finish its current system call before it stops.
-        eventually(are_stopped)
-        if _no_write_locks_held():
+        suspend(*pids)
+        if _no_write_locks_held(job_id):
             return True
         thaw(*pids)
         return False
@@ -64,7 +70,7 @@ def thaw(*pids):
         os.kill(pid, signal.SIGCONT)
 
 
-def _no_write_locks_held():
+def _no_write_locks_held(job_id):
     """Return whether no other connection holds a lock on a job, or SQLite's write lock."""
     with new_connection() as other, other.cursor() as cursor:
         try:
@@ -74,7 +80,10 @@ def _no_write_locks_held():
                 cursor.execute("ROLLBACK")
             else:
                 other.set_autocommit(False)
-                cursor.execute("SELECT id FROM leasequeue_job FOR UPDATE NOWAIT")
+                where = f"WHERE id = {job_id}" if job_id else ""
+                cursor.execute(
+                    f"SELECT id FROM leasequeue_job {where} FOR UPDATE NOWAIT"
+                )
                 other.rollback()
         except OperationalError:
             return False

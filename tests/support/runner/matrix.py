@@ -221,6 +221,8 @@ ADMIN_TESTS = "tests/admin"
 # MariaDB runs the examples.
 MODEL_TESTS = "tests/model"
 MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
+# Generated tasks, compared with plain Python. They run wherever all of MODEL_TESTS do.
+PROGRAM_TESTS = "tests/programs"
 # Tests that depend on the Django version but only store and read rows, such as those of
 # management commands and django.tasks.
 DJANGO_SPECIFIC_TESTS = _test_paths(
@@ -397,6 +399,7 @@ def default_parts(database, *, is_matrix=False):
                 BROWSER_TESTS,
                 ADMIN_TESTS,
                 MODEL_TESTS,
+                PROGRAM_TESTS,
                 CELERY_TESTS,
                 *COMMAND_TESTS,
                 "tests/unit",
@@ -405,7 +408,7 @@ def default_parts(database, *, is_matrix=False):
             "celery": [CELERY_TESTS],
             OLDER_CELERY_PART: CELERY_VERSION_TESTS,
             "admin": [ADMIN_TESTS],
-            "model": [MODEL_TESTS],
+            "model": [MODEL_TESTS, PROGRAM_TESTS],
             "races": [RACE_TESTS],
             "browser": [BROWSER_TESTS],
             "projects": PROJECT_TESTS,
@@ -430,7 +433,7 @@ def default_parts(database, *, is_matrix=False):
     if server_kind(database) != "mariadb":
         parts["kills"] = [*CONNECTION_LOSS_TESTS]
         if server_kind(database) == "postgres":
-            parts["kills"] += _test_paths("crash", "platforms")
+            parts["kills"] += _test_paths("crash", "atomic_steps", "platforms")
         if server_kind(database) == "postgres" or is_matrix:
             parts["kills"] += FULL_OR_READ_ONLY_SERVER_TESTS
     return parts if is_matrix else _without_matrix_only_tests(parts, database)
@@ -466,6 +469,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             CRASH_TESTS,
             BROWSER_TESTS,
             MODEL_TESTS,
+            PROGRAM_TESTS,
             CELERY_TESTS,
             "tests/unit",
             *excluded,
@@ -475,7 +479,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             "kills": kills,
             "races": [RACE_TESTS],
             "others": others,
-            "model": [MODEL_TESTS],
+            "model": [MODEL_TESTS, PROGRAM_TESTS],
             "celery": [CELERY_TESTS],
         }
     if is_newest:
@@ -491,13 +495,14 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             CRASH_TESTS,
             BROWSER_TESTS,
             MODEL_TESTS,
+            PROGRAM_TESTS,
             CELERY_TESTS,
             *PACKAGE_FILE_TESTS,
         )
         return {
             "kills": PYTHON_SPECIFIC_TESTS,
             "others": others,
-            "model": MODEL_EXAMPLE_TESTS,
+            "model": [*MODEL_EXAMPLE_TESTS, *_test_paths("programs", "examples")],
             OLDER_CELERY_PART: [CELERY_TESTS],
         }
     return {
