@@ -490,3 +490,25 @@ def test_old_worker_beside_a_timed_worker(
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     assert len(runs) == len({word for word, _ in runs}) == 200
     assert {version for _, version in runs} == {"old", "new"}
+
+
+@pytest.mark.parametrize("unpacked", ["0.2.0.dev0-eeaa279"], indirect=True)
+class TestLongWork:
+    @pytest.fixture
+    def run_stage(self, run, monkeypatch):
+        module = "tests.released.long_work"
+        monkeypatch.setenv(
+            "LEASEQUEUE_TEST_SETTINGS", json.dumps({"TASK_MODULES": [module]})
+        )
+        return lambda version, name: run(
+            version, f"import {module}", f"{module}.{name}()"
+        )
+
+    def test_paused_jobs_finish_after_the_upgrade(self, run_stage):
+        run_stage("old", "pause_old_jobs")
+        run_stage("new", "finish_old_jobs")
+
+    def test_old_version_takes_no_new_record_for_a_result(self, run_stage):
+        run_stage("new", "pause_new_jobs")
+        run_stage("old", "try_new_jobs")
+        run_stage("new", "finish_refused_jobs")
