@@ -47,7 +47,7 @@ def list_completed_step_names(
     rows: QuerySet[Job], ids: Collection[int], limit: int
 ) -> list[str]:
     """Return the distinct names among the first `limit` completed steps of these jobs."""
-    steps = _get_records(rows, ids).filter(Q(kind=None) | Q(kind="object"))
+    steps = _get_records(rows, ids).filter(kind=None)
     return [*dict.fromkeys(steps.order_by("pk").values_list("name", flat=True)[:limit])]
 
 
