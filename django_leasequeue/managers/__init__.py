@@ -168,8 +168,8 @@ class JobQuerySet(WorkerQuerySetMethods):
         spec = JobSpec(task, args, kwargs, **options)
         prepared = prepare_job(spec)
         rows = self._get_queryset_for_queues([prepared.values["queue"]])
-        if spec.after is not None:
-            resolve_batch_dependencies([spec], [prepared], rows.db)
+        if spec.after is not None or spec.after_group:
+            resolve_batch_dependencies([spec], [prepared], rows)
         with db.add_migration_hint(rows):
             result = Dispatch(*dispatch.dispatch(rows, prepared))
             if spec.after_group is not None and result.added:
@@ -222,7 +222,7 @@ class JobQuerySet(WorkerQuerySetMethods):
             return list(map(tuple.__new__, repeat(Dispatch), pairs))
         prepared = [job for series in batch for job in series.jobs()]
         if any(spec.after is not None or spec.after_group for spec in spec_list):
-            resolve_batch_dependencies(spec_list, prepared, rows.db)
+            resolve_batch_dependencies(spec_list, prepared, rows)
         with db.add_migration_hint(rows):
             result = dispatch.dispatch_many(rows, prepared)
             if any(item.after_group or item.dependencies for item in prepared):

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from django.db import router
 from django.db.models import Model, QuerySet
 
+from django_leasequeue import routing
+from django_leasequeue.jobs.queues import get_declared_queues
 from django_leasequeue.private_api.querysets import (
     get_cached_results,
     get_explicit_db_alias,
@@ -111,13 +113,13 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
 
 
 def resolve_batch_dependencies(
-    specs: list[JobSpec], prepared: list[PreparedJob], using: str
+    specs: list[JobSpec], prepared: list[PreparedJob], rows: QuerySet[Job]
 ) -> None:
     """Validate each spec's `after` option, and set `dependencies` on its prepared job.
 
-    `using` is the alias of the database that stores the jobs. Raises TypeError or
-    ValueError.
+    `rows` is the table that will store the jobs. Raises TypeError or ValueError.
     """
+    using = rows.db
     # Keyed by id(), because two equal specs are still two jobs.
     earlier_specs: defaultdict[int, list[JobPositionInBatch]] = defaultdict(list)
     # Evaluate each queryset only once, since many specs may pass the same one as `after`.
@@ -133,6 +135,37 @@ def resolve_batch_dependencies(
             raise
         earlier_specs[id(spec)].append(JobPositionInBatch(index))
     _reject_self_cancelling_workflow(prepared, _sort_topologically(specs, prepared))
+    if routing.has_queue_router():
+        _reject_groups_of_other_databases(prepared, rows)
+
+
+def _reject_groups_of_other_databases(
+    prepared: list[PreparedJob], rows: QuerySet[Job]
+) -> None:
+    """Raise ValueError if a followed group looks empty because its jobs are in another database."""
+    labels = {
+        item
+        for job in prepared
+        for item in (
+            job.dependencies.predecessors if job.dependencies else [job.after_group]
+        )
+        if isinstance(item, str)
+    }
+    for label in sorted(labels - {job.values.get("group") for job in prepared}):
+        members = rows.filter(group=label)
+        if members.exists():
+            continue
+        aliases = {
+            router.db_for_write(rows.model),
+            *map(routing.get_queue_database, get_declared_queues()),
+        }
+        for alias in sorted(aliases - {rows.db}):
+            if members.using(alias).exists():
+                raise ValueError(
+                    f"The jobs of group {label!r} are in database {alias!r}, so a job in "
+                    f"{rows.db!r} can't wait for them. Give the follower a queue in "
+                    f"{alias!r}."
+                )
 
 
 def _sort_topologically(

@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import router, transaction
 
-from django_leasequeue import chain, every, testing
+from django_leasequeue import Group, chain, every, testing
 from django_leasequeue.checks.routers import check_queue_routers
 from django_leasequeue.checks.tasks import check_schedules
 from django_leasequeue.models import Job, Queue, Schedule
@@ -60,6 +60,35 @@ def test_each_job_is_stored_in_the_database_of_its_queue():
     Job.objects.dispatch_many(chain(mail.spec(1, 2), mail.spec(3, 4)))
     assert Job.objects.dispatch_many([]) == []
     assert stored() == [["default"], ["mail"] * 6]
+
+
+FOLLOW_OPTIONS = [{"after": Group("pages")}, {"after_group": "pages"}]
+
+
+@pytest.mark.parametrize("options", FOLLOW_OPTIONS, ids=str)
+@pytest.mark.parametrize("queues", [("default", "mail"), ("mail", "default")], ids=str)
+def test_follower_of_a_group_in_another_database_is_refused(options, queues, settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": {"mail": {}}}
+    follower = add.using(queue=queues[1], **options)
+    with transaction.atomic():
+        add.using(queue=queues[0], group="pages").dispatch(1, 2)
+        with pytest.raises(ValueError, match="group 'pages' are in database"):
+            follower.dispatch(1, 2)
+    with pytest.raises(ValueError, match="group 'pages' are in database"):
+        Job.objects.dispatch_many([follower.spec(1, 2), follower.spec(3, 4)])
+    assert sorted(stored("group")) == [[], ["pages"]]
+
+
+@pytest.mark.parametrize("options", FOLLOW_OPTIONS, ids=str)
+def test_routed_job_follows_an_empty_group_or_one_in_its_database(options):
+    follower = mail.using(**options)
+    follower.dispatch(1, 2)
+    add.using(group="pages").dispatch(1, 2)
+    Job.objects.dispatch_many(
+        [mail.using(group="pages").spec(1, 2), follower.spec(1, 2)]
+    )
+    follower.dispatch(1, 2)
+    assert list(map(bool, stored("blocked")[1])) == [False, False, True, True]
 
 
 def test_dedup_id_holds_in_the_routed_database():
