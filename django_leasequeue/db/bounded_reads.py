@@ -80,8 +80,10 @@ def get_earliest_times(
     ]
 
 
-def first_match_subquery(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
-    """Return a subquery for the primary key of the first row that matches the outer query.
+def first_match_subquery(
+    rows: QuerySet[Model], outer: str, *order: str, select: str = "pk"
+) -> Subquery:
+    """Return a subquery for the column `select` of the first row that matches the outer query.
 
     A row matches if its column `order[0]` equals the outer query's column `outer`.
     `order` must list the columns of an index, as for order_by().
@@ -96,7 +98,7 @@ def first_match_subquery(rows: QuerySet[Model], outer: str, *order: str) -> Subq
     # "=", because they would plan a range again for each outer row.
     lookups = ["exact"] if connections[rows.db].vendor == "mysql" else ["gte", "lte"]
     matches = rows.filter(**{f"{column}__{lookup}": value for lookup in lookups})
-    return Subquery(matches.order_by(*order).values("pk")[:1])
+    return Subquery(matches.order_by(*order).values(select)[:1])
 
 
 def _read_index_ranges(

@@ -7,7 +7,7 @@ small batches. An index lists the jobs in that order.
 Each batch is read without a lock, then deleted by primary key in a short transaction,
 so several processes can prune concurrently. A job is kept if it is locked, was just
 retried, is needed by a job that depends on it, or must block duplicates for a while
-longer.
+longer. workflows/retention.py finds the jobs that a resume or a group still needs.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.workflows import dependencies, removed_members
+from django_leasequeue.workflows.retention import NeededJobFinder
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 PRUNE_BATCH_SIZE = 500
 # Seconds to retry a pruning transaction after transient database errors.
 PRUNE_RETRY_SECONDS = 5.0
+# How far a pruning with `recent_only` looks back from the end of a retention period.
+RECENT_PERIOD = timedelta(minutes=15)
 _REMOVABLE_STATUSES = sorted({Status.PENDING, *FINAL})
 _FINISHED_JOBS_INDEX_NAME = "leasequeue_finished"
 _MAX_ID = 2**63 - 1
@@ -64,21 +67,33 @@ def prune(
     queue: str | None = None,
     dry_run: bool = False,
     after_step: Callable[[], bool] | None = None,
+    recent_only: bool = False,
 ) -> Counter[str]:
-    """Delete the finished jobs that no retention rule keeps: see Job.objects.prune()."""
+    """Delete the finished jobs that no retention rule keeps: see Job.objects.prune().
+
+    With `recent_only`, skip the jobs that workflows and groups may have been keeping for
+    longer than RECENT_PERIOD.
+    """
     removed: Counter[str] = Counter()
+    prune_batch = _count_prunable if dry_run else _delete_prunable
     for group in _iter_retention_groups(rows, queue):
         rule = registry.get_retention(group.task, group.queue)[group.status]
         cutoff = _get_prune_cutoff(rows, group, rule)
         if cutoff is None:
             continue
-        counts = (
-            _count_prunable(rows, group, cutoff)
-            if dry_run
-            else _delete_up_to_cutoff(rows, group, cutoff)
-        )
-        for count in counts:
-            removed[group.status.value] += count
+        finder = start = None
+        # A count, or an age of 0, asks for a strict limit on the table's size.
+        if group.status == Status.SUCCEEDED and rule.age and rule.count is None:
+            finder = NeededJobFinder(rows, group.now, timedelta(seconds=rule.age))
+            start = (cutoff[0] - RECENT_PERIOD, 0) if recent_only else None
+        # The DELETE checks this condition again, because a job may have been retried since
+        # it was read. It then has another status or a later `finished_at`.
+        condition = Q(status=group.status, finished_at__lte=cutoff[0], rerun=False)
+        for ids in _iter_id_batches(rows, group, start, cutoff):
+            if ids and finder:
+                ids -= finder.find(ids)
+            if ids:
+                removed[group.status.value] += prune_batch(rows, sorted(ids), condition)
             if after_step is not None and not after_step():
                 return +removed
     return +removed
@@ -146,31 +161,28 @@ def _get_prune_cutoff(
     return max(cutoffs, default=None)
 
 
-def _count_prunable(
-    rows: QuerySet[Job], group: _RetentionGroup, cutoff: _PrunePosition
-) -> Iterator[int]:
-    """Yield the number of jobs that pruning would delete from this group, for a dry run."""
-    finished_at, pk = cutoff
-    up_to_cutoff = Q(finished_at__lt=finished_at) | Q(
-        finished_at=finished_at, pk__lte=pk
+def _count_prunable(rows: QuerySet[Job], ids: list[int], condition: Q) -> int:
+    """Return the number of jobs that _delete_prunable() would delete, for a dry run."""
+    jobs = db.filter_by_ids(rows, ids).filter(
+        db.prevent_index_use(condition, using=rows.db)
     )
-    prunable = _get_jobs_in_retention_group(rows, group).filter(
-        up_to_cutoff, no_dedup_window_condition(), rerun=False
-    )
-    prunable = prunable.exclude(dependencies.has_unfinished_dependents_condition(rows))
-    prunable = db.force_index(prunable, _FINISHED_JOBS_INDEX_NAME)
-    yield prunable.filter(finished_at__lte=finished_at).count()
+    return jobs.exclude(dependencies.has_unfinished_dependents_condition(rows)).count()
 
 
-def _delete_up_to_cutoff(
-    rows: QuerySet[Job], group: _RetentionGroup, cutoff: _PrunePosition
-) -> Iterator[int]:
-    """Delete the prunable jobs up to `cutoff` in batches, and yield the count for each batch."""
-    # The DELETE checks this condition again, because a job may have been retried since
-    # it was read. It then has another status or a later `finished_at`.
-    condition = Q(status=group.status, finished_at__lte=cutoff[0], rerun=False)
+def _delete_prunable(rows: QuerySet[Job], ids: list[int], condition: Q) -> int:
+    """Delete the jobs of a batch that still match `condition`, and return their number."""
     keep = partial(dependencies.prepare_job_deletion, rows)
-    last: _PrunePosition | None = None
+    deletable = condition & no_dedup_window_condition()
+    return len(db.delete_jobs(rows, ids, deletable, PRUNE_RETRY_SECONDS, keep))
+
+
+def _iter_id_batches(
+    rows: QuerySet[Job],
+    group: _RetentionGroup,
+    last: _PrunePosition | None,
+    cutoff: _PrunePosition,
+) -> Iterator[set[int]]:
+    """Yield the ids of the jobs after `last` and up to `cutoff` that block no duplicates."""
     while True:
         batch = _read_next_batch(
             db.force_index(
@@ -180,13 +192,7 @@ def _delete_up_to_cutoff(
             cutoff[0],
         )
         batch = [row for row in batch if row[:2] <= cutoff]
-        ids = sorted(pk for _, pk, is_free in batch if is_free)
-        deletable = condition & no_dedup_window_condition()
-        yield (
-            len(db.delete_jobs(rows, ids, deletable, PRUNE_RETRY_SECONDS, keep))
-            if ids
-            else 0
-        )
+        yield {pk for _, pk, is_free in batch if is_free}
         if len(batch) < PRUNE_BATCH_SIZE:
             return
         last = batch[-1][:2]

@@ -62,7 +62,7 @@ def test_killed_pruner_leaves_no_partial_batch():
     other = Pruner("default", "host:1")
     other._prune_if_due()
     assert table() == remaining_rows
-    assert Duty.objects.update(held_until=DatabaseNow(-1)) == 1
+    assert Duty.objects.filter(name="prune").update(held_until=DatabaseNow(-1)) == 1
 
     def taken_over():
         # The rows are skipped until the server has released the killed process's locks.

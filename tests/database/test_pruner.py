@@ -125,6 +125,31 @@ def test_pruner_deletes_old_jobs_and_logs(pruner, caplog):
     eventually(lambda: Duty.objects.get(name="prune").holder == "")
 
 
+@pytest.mark.parametrize(
+    ("limit", "is_stopped", "skipped"),
+    [(-1, False, 1), (-1, True, 0), (DAY, False, 0)],
+    ids=["slow", "slow with a backlog", "fast"],
+)
+def test_slow_prune_postpones_the_next_full_one(
+    monkeypatch, limit, is_stopped, skipped
+):
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.pruner._SLOW_PRUNE_SECONDS", limit
+    )
+    first, second = Pruner("default", "host:1"), Pruner("default", "host:2")
+    if is_stopped:
+        first._stop_event.set()
+    create_old_jobs()
+    first._prune_old_jobs()
+    create_old_jobs()
+    JobFactory(succeeded=True, finished_at=DatabaseNow(-DAY - 60))
+    second._prune_old_jobs()
+    assert Job.objects.count() == skipped
+    Duty.objects.update(due_at=DatabaseNow(-1))
+    second._prune_old_jobs()
+    assert not Job.objects.exists()
+
+
 def test_pruner_waits_while_another_worker_holds_duty(pruner):
     assert prune_lease("another").acquire()
     create_old_jobs()

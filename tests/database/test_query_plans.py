@@ -5,6 +5,7 @@ SQL. A table with tens of thousands of rows is created once for the module.
 """
 
 import uuid
+from datetime import timedelta
 
 import pytest
 from django.conf import settings
@@ -32,6 +33,7 @@ from django_leasequeue.monitoring.workflow_stages import get_workflow
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.groups import DependencyCheckState
+from django_leasequeue.workflows.retention import NeededJobFinder
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim
@@ -613,6 +615,37 @@ def test_unblocking_followers_in_a_settle_is_cheap(count):
         jobs.settle([(job, Succeeded("7")) for job in claimed])
     assert jobs.get(pk=follower.pk).unblocked_at
     assert_cheap(seen)
+
+
+def test_finding_needed_jobs_reads_only_the_end_of_a_large_group():
+    member = JobFactory(using="other", group="large", succeeded=True)
+    insert_copies(member, 2000, using="other")
+    JobFactory(using="other", group="large")
+    plain = JobFactory(using="other", succeeded=True)
+    alone = JobFactory(using="other", group="small", succeeded=True)
+    day = timedelta(days=1)
+    finder = NeededJobFinder(
+        Job.objects.using("other"), member.finished_at + 2 * day, day
+    )
+    for statements in (2, 1):
+        with capture_query_plans("other") as seen:
+            assert finder.find({member.pk, plain.pk, alone.pk}) == {member.pk}
+        assert_cheap(seen)
+        assert sum(JOB_TABLE in statement.sql for statement in seen) == statements
+
+
+def test_pruning_recent_jobs_does_not_read_kept_ones():
+    values = {"using": "other", "queue": "q3", "succeeded": True}
+    old = db.DatabaseNow(-timedelta(days=2))
+    member = JobFactory(group="kept", finished_at=old, **values)
+    insert_copies(member, 2000, using="other")
+    JobFactory(using="other", group="kept", created_at=old)
+    JobFactory(finished_at=db.DatabaseNow(-timedelta(days=1, minutes=1)), **values)
+    with capture_query_plans("other") as seen:
+        counts = remove.prune(Job.objects.using("other"), "q3", recent_only=True)
+    assert counts == {"succeeded": 1}
+    assert_cheap(seen)
+    assert sum(statement.rows_read for statement in seen) <= MAX_ROWS_READ
 
 
 def test_checking_followers_is_cheap():

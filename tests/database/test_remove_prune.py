@@ -297,7 +297,8 @@ def test_delete_rechecks_that_job_has_finished():
     # The other two DELETEs remove the job's steps and the records of what it waited for.
     delete, *others = [sql for sql in seen if sql.startswith("DELETE")]
     assert len(others) == 2
-    assert [sql for sql in seen if "leasequeue_dependency" in sql] == [delete]
+    # One search for needed jobs precedes the transaction.
+    assert [sql for sql in seen if "leasequeue_dependency" in sql][1:] == [delete]
     assert "status" in delete and "dedup_until" in delete
 
 

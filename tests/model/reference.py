@@ -118,6 +118,7 @@ class Job:
     progress: object = None
     steps: set = field(default_factory=set)
     has_started: bool = False
+    created_at: int = field(default=0, compare=False)
     finished_at: int | None = None
     awaits_retry: bool = False
 
@@ -337,7 +338,7 @@ class Model:
             name, task, arg, queue, priority, run_at, max_attempts, group, meta or {},
             timeout, expires_at, _with_queue_limits(limits, queue, not concurrency),
             after=list(dict.fromkeys(after)), awaits_jobs=bool(after),
-            even_if_failed=even_if_failed, after_group=after_group,
+            even_if_failed=even_if_failed, after_group=after_group, created_at=self.now,
         )  # fmt: skip
         if task == "shared":
             share = share or (DERIVED_SHARE_KEY.format(arg), DERIVED_SHARE_WEIGHT)
@@ -661,7 +662,10 @@ class Model:
             job for job in self.jobs.values() if job.status not in UNFINISHED_STATUSES
         ]
         newer_counts, removed = Counter(), Counter()
-        for job in sorted(finished, key=lambda job: job.finished_at)[::-1]:
+        newest_first = sorted(finished, key=lambda job: job.finished_at)[::-1]
+        for job in sorted(
+            newest_first, key=lambda job: (job.status, job.queue, job.task)
+        ):
             age, count = (0, None) if job.task == "fleeting" else RETENTION[job.status]
             retention_key = job.status, job.queue, job.task
             is_past_retention = job.finished_at + age <= self.now or newer_counts[
@@ -669,6 +673,8 @@ class Model:
             ] >= (count or inf)
             newer_counts[retention_key] += 1
             is_kept = self._is_in_dedup_window(job) or self._is_needed_by_follower(job)
+            if job.status == "succeeded" and age and count is None:
+                is_kept = is_kept or self._is_needed_by_workflow(job, age)
             if is_past_retention and not is_kept and queue in (None, job.queue):
                 removed[job.status] += 1
                 if not dry_run:
@@ -1296,6 +1302,22 @@ class Model:
         is_finished = job.status not in UNFINISHED_STATUSES
         return is_finished and any(
             other.status in UNFINISHED_STATUSES for other in followers
+        )
+
+    def _is_needed_by_workflow(self, job, age):
+        """Return whether a succeeded job outlives its retention for a follower or its group."""
+        others = self.jobs.values()
+        if any(
+            _follows(other, job) or other.after_group == (job.group or "")
+            for other in others
+            if other.status != "succeeded"
+        ):
+            return True
+        members = [other for other in others if other.group == (job.group or "")]
+        is_reused = any(other.created_at > job.finished_at + age for other in members)
+        return not is_reused and any(
+            other.status != "succeeded" or other.finished_at + age > self.now
+            for other in members
         )
 
     # --- Helpers shared by the operations

@@ -87,6 +87,9 @@ _PRUNE_INTERVAL_SECONDS = 60.0
 # After pruning, pause for this many times as long as it took, up to _MAX_PRUNE_PAUSE_SECONDS.
 _PRUNE_PAUSE_FACTOR = 20
 _MAX_PRUNE_PAUSE_SECONDS = 3600.0
+# Workflows can keep any number of old jobs. If a prune that examines them takes longer
+# than this, the prunes of the next _MAX_PRUNE_PAUSE_SECONDS skip them.
+_SLOW_PRUNE_SECONDS = 3.0
 # How long the lease for pruning lasts, and how often it is renewed, in seconds. If the
 # pruning worker dies, another one takes over when the lease expires.
 _PRUNE_LEASE_SECONDS = 60.0
@@ -108,6 +111,8 @@ class Pruner(BackgroundThread):
         self._maintenance_lease = MaintenanceLease(
             "prune", worker, database, _PRUNE_LEASE_SECONDS
         )
+        # Only this duty's due time matters, since the lease above excludes other workers.
+        self._full_prune = MaintenanceLease("full prune", worker, database, 0)
         self._finished_job_counter = FinishedJobCounter(database, worker)
         self._database_retry = DatabaseRetry("prune", database)
         self._next_lease_renewal_at = self._batch_started_at = 0.0
@@ -145,14 +150,21 @@ class Pruner(BackgroundThread):
             self._maintenance_lease.release(0.0 if self._stop_event.is_set() else pause)
 
     def _prune_old_jobs(self) -> None:
-        self._batch_started_at = clock.now()
+        is_full = self._full_prune.acquire()
+        began = self._batch_started_at = clock.now()
         self._next_lease_renewal_at = (
             self._batch_started_at + _LEASE_RENEWAL_INTERVAL_SECONDS
         )
         # Job.objects.prune() would search for task modules again. After a deploy, that
         # could import new code into this running process.
         rows: QuerySet[Job] = QuerySet(Job, using=self._database)
-        counts = remove.prune(rows, after_step=self._pause_and_renew_lease)
+        counts = remove.prune(
+            rows, after_step=self._pause_and_renew_lease, recent_only=not is_full
+        )
+        # A worker that stops in the middle of a backlog leaves the rest to the next one.
+        has_backlog = bool(counts) and self._stop_event.is_set()
+        if is_full and not has_backlog and clock.now() - began > _SLOW_PRUNE_SECONDS:
+            self._full_prune.release(_MAX_PRUNE_PAUSE_SECONDS)
         Job.objects.using(self._database).prune_slots()
         if counts:
             logger.info(
