@@ -31,6 +31,7 @@ from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.states import Status, StepKind
 from django_leasequeue.steps.reports import (
     MAX_STEP_RESULT_CHARS,
+    format_loop_counts,
     get_loop_counts,
     get_steps_with_result_prefix,
     remove_kind_prefix,
@@ -73,6 +74,7 @@ class Kind(StrEnum):
     MORE_CLAIMS = "more_claims"
     STEP = "step"
     MORE_STEPS = "more_steps"
+    STEP_FAILED = "step_failed"
     LOOP_BEGAN = "loop_began"
     LOOP_ENDED = "loop_ended"
     SLEEP_BEGAN = "sleep_began"
@@ -686,6 +688,13 @@ def _iter_step_events(
     if len(step_rows) > MAX_TIMELINE_STEPS:
         yield Event(None, Kind.MORE_STEPS, _("Earlier steps are not shown."))
     for step in reversed(step_rows[:MAX_TIMELINE_STEPS]):
+        if step.kind == StepKind.ERROR:
+            caught = {"name": remove_kind_prefix(step.name), "round": step.round}
+            words = _("Step “%(name)s” failed, and the task caught the error.") % caught
+            yield Event(
+                step.recorded_at, Kind.STEP_FAILED, words, format_result(step), caught
+            )
+            continue
         if step.kind is not None:
             yield from _iter_long_step_events(job, step, format_result)
             continue
@@ -723,6 +732,7 @@ def _iter_long_step_events(
     )
     params = {
         **data,
+        **format_loop_counts(step),
         "until": step.wake_at and format_local_time(step.wake_at),
         "span": format_run_duration(step.seconds),
     }

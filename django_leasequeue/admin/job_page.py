@@ -82,6 +82,7 @@ _STEP_KIND_LABELS: dict[str | None, Any] = {
     StepKind.LOOP: gettext_lazy("loop"),
     StepKind.SLEEP: gettext_lazy("sleep"),
     StepKind.SIGNAL: gettext_lazy("signal"),
+    StepKind.ERROR: gettext_lazy("error"),
 }
 # Matches the value of "at", "started_at" or "run_at" in the JSON of an event.
 _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')

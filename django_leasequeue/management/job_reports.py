@@ -410,7 +410,7 @@ def _get_ordered_fields() -> Any:
 
 def _fetch_steps(job: Job) -> list["StepWithResultPrefix"]:
     """Return the newest steps of all kinds that count in this round, with whole results."""
-    steps = get_steps_with_result_prefix(job).defer(None)
+    steps = get_steps_with_result_prefix(job).defer(None).defer("details")
     current = steps.filter(Q(round=job.round) | UNRECEIVED_SIGNAL)
     return list(current.order_by("-pk")[:MAX_SHOWN_STEPS])[::-1]
 

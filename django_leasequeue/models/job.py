@@ -705,9 +705,8 @@ class Slots(models.Model):
 class Step(models.Model):
     """A completed step of a job and its result, or the state of a loop, sleep or signal.
 
-    The row of an ordinary step is never updated. The other rows have a `kind`, which is
-    also the prefix of their name, as in "sleep:trial". They are written only while the
-    job's row is locked.
+    The result of an ordinary step never changes. The other rows have a `kind`, and a prefix
+    in their name, as in "sleep:trial". They are written only while the job's row is locked.
     """
 
     id = models.BigAutoField(primary_key=True)

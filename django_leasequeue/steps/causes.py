@@ -14,7 +14,11 @@ from django.utils.translation import gettext as _
 from django_leasequeue.jobs.causes import Cause, CauseKind, JobDiagnostics
 from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.states import Status, StepKind
-from django_leasequeue.steps.reports import get_loop_counts, remove_kind_prefix
+from django_leasequeue.steps.reports import (
+    format_loop_counts,
+    get_loop_counts,
+    remove_kind_prefix,
+)
 from django_leasequeue.time_formats import format_duration, format_local_time
 
 if TYPE_CHECKING:
@@ -85,7 +89,11 @@ def _explain_loop(step: StepWithResultPrefix, diagnostics: JobDiagnostics) -> Ca
         sentence = _(
             "Its loop “%(name)s” continues at %(done)s of %(total)s in the next run."
         )
-    return Cause(CauseKind.IN_LOOP, Sentence(sentence, data), data)
+    return Cause(
+        CauseKind.IN_LOOP,
+        Sentence(sentence, {**data, **format_loop_counts(step)}),
+        data,
+    )
 
 
 def _explain_stored_signal(step: Step) -> Cause:

@@ -82,7 +82,8 @@ def current_wait_expression(column: str = "name") -> Case:
 def get_steps_with_result_prefix(job: Job) -> QuerySet[StepWithResultPrefix]:
     """Return the job's steps with only the start of each result's JSON, as `result_prefix`."""
     head = Left(F("result"), MAX_STEP_RESULT_CHARS + 1, output_field=TextField())
-    steps = job.steps.using(job._state.db).annotate(result_prefix=head).defer("result")
+    shown = job.steps.using(job._state.db).exclude(kind=StepKind.ITEMS.value)
+    steps = shown.annotate(result_prefix=head).defer("result", "details")
     return cast("QuerySet[StepWithResultPrefix]", steps)
 
 
@@ -112,22 +113,32 @@ def is_unreceived_signal(step: Step) -> bool:
     return step.signalled_at is not None and step.ended_at is None
 
 
-def get_loop_counts(step: StepWithResultPrefix) -> dict[str, int]:
-    """Return a loop's `done` and `total`. Unlike its keys, they are never hidden."""
+def get_loop_counts(step: StepWithResultPrefix) -> dict[str, int | None]:
+    """Return a loop's `done`, and its `total` if known. Unlike its keys, they are never hidden."""
     counts = dict(_LOOP_COUNT_RE.findall(step.result_prefix or ""))
-    return {name: int(counts.get(name, 0)) for name in ("done", "total")}
+    done, total = (int(counts.get(name, 0)) for name in ("done", "total"))
+    return {"done": done, "total": total if total or step.ended_at else None}
+
+
+def format_loop_counts(step: StepWithResultPrefix) -> dict[str, int | str]:
+    """Like get_loop_counts(), for use in a sentence."""
+    return {
+        k: "?" if count is None else count for k, count in get_loop_counts(step).items()
+    }
 
 
 def describe_step_state(step: StepWithResultPrefix, job: Job, now: datetime) -> str:
-    """Return a short phrase for the state of a loop, sleep or signal."""
+    """Return a short phrase for the state of a loop, sleep, signal or caught error."""
     at = step.ended_at or step.signalled_at or step.wake_at or step.recorded_at
     params: dict[str, object] = {"at": format_local_time(at)}
     is_sleep = step.kind == StepKind.SLEEP
     if step.kind == StepKind.LOOP:
-        params |= get_loop_counts(step)
+        params |= format_loop_counts(step)
         text = _("%(done)s of %(total)s done")
         if step.ended_at:
             text = _("%(done)s done, ended at %(at)s")
+    elif step.kind == StepKind.ERROR:
+        text = _("caught at %(at)s")
     elif is_unreceived_signal(step):
         text = _("sent at %(at)s, not received")
     elif step.signalled_at:

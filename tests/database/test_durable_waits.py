@@ -333,3 +333,61 @@ def test_assert_idempotent_skips_sleeps_and_sends_signals():
     assert assert_idempotent(tasks.wait, signals={"approval": 7}).result == 7
     with pytest.raises(AssertionError, match=r"Pass signals={'approval': value}"):
         assert_idempotent(tasks.wait)
+
+
+async def gather_exceptions(*coroutines):
+    await asyncio.gather(*coroutines, return_exceptions=True)
+
+
+async def wait_for_tasks(*coroutines):
+    await asyncio.wait(map(asyncio.create_task, coroutines))
+
+
+async def use_task_group(*coroutines):
+    async with asyncio.TaskGroup() as group:
+        for coroutine in coroutines:
+            group.create_task(coroutine)
+
+
+@pytest.mark.parametrize(
+    "combine", [gather_exceptions, wait_for_tasks, use_task_group, asyncio.gather]
+)
+def test_wait_in_another_coroutine_stops_the_task_once_its_steps_have_ended(
+    combine, caplog
+):
+    events = []
+
+    async def refund(context):
+        async def work():
+            events.append("work")
+            while context.suspension is None and events == ["work"]:
+                await asyncio.sleep(0.001)
+            for _ in range(20):
+                await asyncio.sleep(0)
+
+        try:
+            await combine(
+                context.astep("work", work), context.await_for("approval", DAY)
+            )
+            events.append("paid")
+        finally:
+            await asyncio.sleep(0)
+            events.append("cleanup")
+
+    with job_of(refund) as job:
+        assert outcomes() == ["snoozed"]
+        job.signal("approval")
+        assert outcomes() == ["succeeded"]
+    assert events == ["work", "cleanup", "paid", "cleanup"]
+    assert "after JobSuspended" not in caplog.text
+
+
+def test_caught_mistake_does_not_skip_a_sleep():
+    def careless(context):
+        with contextlib.suppress(Exception):
+            context.sleep("trial", "1 day")
+        context.step("after", Effect.objects.create)
+
+    with job_of(careless):
+        assert "duration of sleep()" in run_until_failure()
+    assert not Effect.objects.exists()

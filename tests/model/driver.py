@@ -46,6 +46,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Blocked, StepKind
+from django_leasequeue.steps.records import check_lease
 from django_leasequeue.steps.run.queries import BaseStepStore
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.workflows import predecessors
@@ -500,6 +501,9 @@ class Driver:
         Each call gets a new context, so a run that repeats a name sees what a replay would.
         """
         claimed = self._get_claimed_job(run)
+        # A run learns of a lost lease from its supervisor. A replay alone doesn't notice it.
+        check_lease(Job.objects.all(), claimed)
+        claimed.has_steps = True
         context = JobContext(claimed, None, is_stopping)
         context.step_store = _InlineStepStore()
         context.on_progress = lambda text: Job.objects.progress(claimed, text)
@@ -515,7 +519,9 @@ class Driver:
             return then == "shutdown" and len(finished) >= count
 
         with self._task_context(run, is_stopping) as context:
-            for item in context.each(name, items, batch_size=reference.LOOP_BATCH_SIZE):
+            # The variable keeps the loop open, so `break` acts like an exception or a kill.
+            loop = context.each(name, items, batch_size=reference.LOOP_BATCH_SIZE)
+            for item in loop:
                 if then != "shutdown" and len(finished) == count:
                     break
                 finished.append(item)

@@ -129,6 +129,8 @@ class Job:
     open_waits: dict = field(default_factory=dict)
     passed_waits: set = field(default_factory=set)
     signals: dict = field(default_factory=dict)  # Maps names to values.
+    # The names of the signals that came after their wait had timed out.
+    late_signals: set = field(default_factory=set)
     # When each step, loop or wait ended, or else began. None for a signal before its wait.
     record_times: dict = field(default_factory=dict, compare=False)
     continuations: int = 0  # The number of resumes that kept the steps.
@@ -1169,7 +1171,8 @@ class Model:
         """Return the signal's value, "timed out" or "suspended"."""
         if not self._pass_or_suspend(run, ("signal", name), seconds, until):
             return "suspended"
-        return self.jobs[run[0]].signals.get(name, "timed out")
+        job = self.jobs[run[0]]
+        return job.signals[name] if _has_signal(job, ("signal", name)) else "timed out"
 
     def _pass_or_suspend(self, run, wait, seconds, until):
         """Return whether the wait is over. The first run to reach it sets its wake time."""
@@ -1208,6 +1211,7 @@ class Model:
         """Send a signal, and return False if the job already has one of this name.
 
         A signal that comes after the timeout still counts, until a run has timed out.
+        After that, it is kept for the next wait.
         """
         job, wait = self.jobs.get(job), ("signal", name)
         if job and name in job.signals:
@@ -1215,8 +1219,10 @@ class Model:
         will_run = (
             job and job.status in UNFINISHED_STATUSES and not self._has_expired(job)
         )
-        if not will_run or wait in job.passed_waits:
+        if not will_run:
             raise ExpectedError("SignalRefused")
+        if wait in job.passed_waits:
+            job.late_signals.add(name)
         job.signals[name] = value
         job.record_times.setdefault(wait, None)
         if job.status == "pending" and wait in job.open_waits:
@@ -1388,6 +1394,7 @@ class Model:
         )
         if is_timeout:
             job.passed_waits.remove(last)
+            job.late_signals.discard(last[1])
             del job.record_times[last]
         job.continuations, job.continued_at = job.continuations + 1, self.now
         job.attempts, job.redelivered, job.awaits_retry = 0, None, False
@@ -1396,7 +1403,7 @@ class Model:
     def _reset_round(self, job):
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
         # A signal that no run has received is kept for the new round.
-        job.signals = _unreceived_signals(job)
+        job.signals, job.late_signals = _unreceived_signals(job), set()
         job.record_times = {
             wait: None for wait in job.record_times if _has_signal(job, wait)
         }
@@ -1414,7 +1421,7 @@ def _unreceived_signals(job):
     return {
         name: value
         for name, value in job.signals.items()
-        if ("signal", name) not in job.passed_waits
+        if ("signal", name) not in job.passed_waits or name in job.late_signals
     }
 
 
@@ -1447,7 +1454,7 @@ def _must_wait_for_turn(job, other):
 
 def _has_signal(job, wait):
     kind, name = wait
-    return kind == "signal" and name in job.signals
+    return kind == "signal" and name in job.signals.keys() - job.late_signals
 
 
 def _follows(follower, job):

@@ -127,8 +127,10 @@ def test_every_change_option_is_generated():
 
 def test_every_step_kind_is_modelled():
     operations = {"loop": "each", "sleep": "sleep", "signal": "wait_for"}
+    # These depend on the code of a task, which tests/programs generates.
+    kinds = set(StepKind) - {StepKind.ERROR, StepKind.ITEMS}
     assert {
-        f"context_{operations.get(kind.value)}" for kind in StepKind
+        f"context_{operations.get(kind.value)}" for kind in kinds
     } <= get_public_methods(Model)
 
 

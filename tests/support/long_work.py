@@ -43,3 +43,26 @@ def create_rows(names):
 def copied_rows():
     """Return the joined names of the rows that long_tasks.copy_rows has created."""
     return "".join(row.name for row in Effect.objects.filter(pid=1).order_by("pk"))
+
+
+def finish(function, **options):
+    """Run a job of the function through its sleeps and retries, and return its result."""
+    with job_of(function, **options) as job:
+        run_jobs(through=3600)
+        return job.wait()
+
+
+class Service:
+    """A stand-in for a library. `service(name)` raises the next of that name's errors, if any."""
+
+    def __init__(self, **errors):
+        self.errors, self.calls = errors, []
+
+    def __call__(self, name):
+        self.calls.append(name)
+        if self.errors.get(name):
+            raise self.errors[name].pop(0)
+
+    def step(self, context, name):
+        """Call the service in a step of the same name."""
+        context.step(name, self, name)

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, connections, transaction
 
-from django_leasequeue import clock, db
+from django_leasequeue import clock
+from django_leasequeue.db.errors import is_retryable
 from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.exceptions import JobRunAborted, JobTimeout
 from django_leasequeue.steps.records import CompletedStep, record_step_in_transaction
@@ -54,7 +55,7 @@ def call_and_record_atomically(
                 step.is_recorded and isinstance(error, IntegrityError)
             ):
                 raise
-            elif retries < MAX_RETRIES_AFTER_ROLLBACK and db.is_retryable(
+            elif retries < MAX_RETRIES_AFTER_ROLLBACK and is_retryable(
                 error, connections[step.using]
             ):
                 retries += 1

@@ -234,9 +234,9 @@ class QuerySetSource:
         rows = dict(self._fetch(self._queryset.filter(pk__in=values)))
         if even_if_unmatched and len(rows) < len(keys):
             # `|` keeps the annotations and related rows of its left side.
-            wanted = QuerySet(self._queryset.model, using=self._queryset.db).filter(
-                pk__in=values
-            )
+            wanted: QuerySet[Model] = QuerySet(
+                self._queryset.model, using=self._queryset.db
+            ).filter(pk__in=values)
             try:
                 either = self._queryset | wanted
             except TypeError:

@@ -121,7 +121,7 @@ def _get_path(kind: type) -> str:
 
 def _get_state(error: BaseException) -> dict[str, Any]:
     """Return an exception's attributes, including those in slots, such as `errno`."""
-    state = {"args": error.args}
+    state: dict[str, Any] = {"args": error.args}
     for kind in type(error).__mro__:
         for name, slot in vars(kind).items():
             if type(slot) is MemberDescriptorType and hasattr(error, name):

@@ -122,8 +122,8 @@ def get_code_checksum(function: Callable[..., Any]) -> int:
         checksum = crc32(code.co_code + ascii(texts).encode(), checksum)
         for value in (*code.co_consts, *map(namespace.get, code.co_names)):
             # isinstance() would evaluate lazy objects.
-            is_helper = type(value) is FunctionType and value.__globals__ is namespace
-            inner = value.__code__ if is_helper else value
-            if type(inner) is CodeType and inner not in codes:
-                codes.append(inner)
+            if type(value) is FunctionType and value.__globals__ is namespace:
+                value = value.__code__
+            if type(value) is CodeType and value not in codes:
+                codes.append(value)
     return checksum

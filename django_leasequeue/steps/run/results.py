@@ -57,10 +57,7 @@ class StepResults:
                 "The step has run. resume(keep_steps=True) continues after it, provided that "
                 "the task doesn't use the value."
             )
-            missing = {
-                "object": ["missing", type(value).__name__, {}],
-                "failed_in": steps.job.round,
-            }
+            missing = {"object": ["missing", type(value).__name__, {}]}
             result = SerializedResult(None, "<not stored>", missing)
         yield from steps.queries.write(
             record_step,
@@ -81,9 +78,6 @@ class StepResults:
         if "object" not in (record.details or {}):
             return (yield from self._steps.journal.read_result(record))
         description = record.details["object"]
-        # The worker was lost before it could fail the job.
-        if record.details.get("failed_in") == self._steps.job.round:
-            self._refuse_missing(name, description[1])
         return objects.rebuild(description, partial(self._refuse_missing, name))
 
     def _refuse_missing(self, name: str, class_name: str) -> NoReturn:

@@ -330,7 +330,7 @@ class StepRunner:
         context = self.context
         if context.suspension is None and context.step_error is None:
             self.errors.note_task_failure(error)
-            if context.suspension is not None:
+            if self.context.suspension is not None:
                 return JobSuspended()
         return error if context.step_error is None else context.step_error
 

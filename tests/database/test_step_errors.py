@@ -1,0 +1,304 @@
+"""Tests for errors of steps: which stay decided, which are retried, and how they are rebuilt."""
+
+import asyncio
+import contextlib
+import json
+import smtplib
+import subprocess
+from dataclasses import dataclass
+from http import HTTPStatus
+from types import SimpleNamespace
+
+import pytest
+from django.core.exceptions import ValidationError
+
+from django_leasequeue import Retry, Snooze
+from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.models import Job, Step
+from django_leasequeue.steps.run import errors
+from tests.support.long_work import Service, finish, job_of, outcomes
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.mark.parametrize("in_handler", [True, False])
+@pytest.mark.parametrize(
+    "then", ["sleep", "step fails", "library fails", "sleep and raise"]
+)
+def test_handled_error_stays_decided(then, in_handler):
+    service = Service(charge=[KeyError()], later=[OSError()])
+
+    def fall_back(context):
+        service.step(context, "invoice")
+        if "sleep" in then:
+            context.sleep("term", 60)
+        if then == "step fails":
+            service.step(context, "later")
+        if then == "library fails":
+            service("later")
+        if then == "sleep and raise" and context.attempt == 1:
+            raise OSError
+        return "invoiced"
+
+    def collect(context):
+        try:
+            return context.step("charge", service, "charge")
+        except KeyError:
+            if in_handler:
+                return fall_back(context)
+        return fall_back(context)
+
+    assert finish(collect, max_attempts=2) == "invoiced"
+    assert service.calls.count("charge") == service.calls.count("invoice") == 1
+    [event] = [e for e in Job.objects.get().timeline() if e.kind == "step_failed"]
+    assert event.data["name"] == "charge"
+
+
+def test_failure_names_a_step_that_the_retry_does_not_call():
+    service = Service(charge=[KeyError()])
+
+    def collect(context):
+        try:
+            service.step(context, "charge")
+        except KeyError:
+            service.step(context, "invoice")
+        raise OSError
+
+    with pytest.raises(JobFailed, match="had handled an error of its step 'charge'"):
+        finish(collect, max_attempts=2)
+    assert service.calls == ["charge", "invoice"]
+
+
+@pytest.mark.parametrize("replacement", [None, OSError, Retry, lambda: Snooze(1)])
+def test_error_that_ends_the_attempt_after_a_cleanup_is_retried(replacement):
+    service = Service(charge=[KeyError()])
+
+    def collect(context):
+        try:
+            service.step(context, "charge")
+        except KeyError:
+            service.step(context, "alert")
+            if replacement:
+                raise replacement() from None
+            raise
+
+    finish(collect, max_attempts=2)
+    assert service.calls == ["charge", "alert", "charge"]
+
+
+@pytest.mark.parametrize("uses_each", [False, True])
+@pytest.mark.parametrize("ending", ["names", "count", "first", "group"])
+def test_collected_errors_are_retried(ending, uses_each):
+    service = Service(a=[KeyError()], c=[KeyError()])
+
+    def send_all(context):
+        failures = []
+        for name in context.each("names", [*"abcd"]) if uses_each else "abcd":
+            try:
+                context.step(name, service, name)
+            except KeyError as error:
+                failures.append(name if ending == "names" else error)
+            if ending != "names" and not uses_each:
+                context.sleep(name, 1)
+        if not failures:
+            return
+        if ending == "first":
+            raise failures[0]
+        raise (
+            ExceptionGroup("", failures)
+            if ending == "group"
+            else OSError(len(failures))
+        )
+
+    finish(send_all, max_attempts=2)
+    assert service.calls == [*"abcdac"]
+
+
+class KeywordError(Exception):
+    __slots__ = ("status",)
+
+    def __new__(cls, *, status):
+        return super().__new__(cls)
+
+    def __init__(self, *, status):
+        self.status, self.response = (
+            status,
+            SimpleNamespace(status_code=402, token="s3cret"),
+        )
+
+    def __str__(self):
+        return f"{self.status.phrase} {len(self.response.token)}"
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+class Abort(BaseException):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("create", "read"),
+    [
+        (
+            lambda: KeywordError(status=HTTPStatus.GONE),
+            lambda e: (e.status.name, e.response.status_code),
+        ),
+        (lambda: FrozenError(3), lambda e: e.code),
+        (Abort, type),
+        (lambda: StopIteration(3), lambda e: e.value),
+        (
+            lambda: FileNotFoundError(2, "gone", "a.txt"),
+            lambda e: (type(e), e.errno, e.filename),
+        ),
+        (lambda: json.JSONDecodeError("bad", "{", 1), lambda e: e.pos),
+        (lambda: UnicodeDecodeError("ascii", b"\xff", 0, 1, "bad"), lambda e: e.object),
+        (
+            lambda: smtplib.SMTPRecipientsRefused({"a": (550, b"no")}),
+            lambda e: e.recipients,
+        ),
+        (
+            lambda: subprocess.CalledProcessError(3, ["ls"], b"x" * 10**6),
+            lambda e: e.returncode,
+        ),
+        (lambda: ValidationError({"name": ["short"]}), lambda e: e.message_dict),
+        (
+            lambda: ExceptionGroup("all", [KeyError(1)]),
+            lambda e: repr(e.subgroup(KeyError)),
+        ),
+        (Job.DoesNotExist, type),
+        (lambda: ValueError("\0\ud800"), lambda e: None),
+    ],
+)
+def test_task_can_catch_any_error_sleep_and_call_the_step_again(create, read):
+    service, expected = Service(call=[create(), create()]), create()
+
+    def poll(context):
+        for n in range(5):
+            try:
+                service.step(context, "call")
+                break
+            except type(expected) as error:
+                assert (str(error), read(error)) == (str(expected), read(expected))
+                context.sleep(f"pause:{n}", 60)
+        context.sleep("last", 60)
+        return n
+
+    assert finish(poll) == 2 and len(service.calls) == 3
+    assert "s3cret" not in str(list(Step.objects.values()))
+
+
+def test_class_that_is_defined_in_the_task():
+    calls = []
+
+    def collect(context):
+        class Declined(Exception):
+            pass
+
+        def charge():
+            calls.append(Declined)
+            raise Declined
+
+        with contextlib.suppress(Declined):
+            context.step("charge", charge)
+        context.sleep("term", 60)
+
+    finish(collect)
+    assert len(calls) == 1
+
+
+@pytest.mark.parametrize("missing", ["attribute", "class"])
+@pytest.mark.parametrize("has_fallback", [False, True])
+def test_error_that_cannot_be_rebuilt_is_retried_unless_steps_followed(
+    missing, has_fallback
+):
+    service = Service(charge=[KeywordError(status=HTTPStatus.GONE)])
+
+    def collect(context):
+        try:
+            service.step(context, "charge")
+        except KeywordError as error:
+            assert missing == "class" or error.response.token
+            if has_fallback:
+                service.step(context, "invoice")
+            context.sleep("pause", 60)
+            service.step(context, "charge")
+
+    with job_of(collect):
+        outcomes()
+        if missing == "class":
+            record = Step.objects.get(kind="error")
+            record.details["error"][1][0] = "not_imported.Error"
+            record.save()
+        last = outcomes(through=3600, raises=False)[-1]
+    if has_fallback:
+        assert (last, service.calls) == ("failed", ["charge", "invoice"])
+        assert "inside the step's function" in Job.objects.get().errors[-1]["message"]
+    else:
+        assert (last, service.calls) == ("succeeded", ["charge", "charge"])
+
+
+@pytest.mark.parametrize("pause", [0, 60])
+@pytest.mark.parametrize("in_step", [False, True])
+def test_failed_loop_or_outer_step_can_be_called_again(in_step, pause):
+    service = Service(a=[OSError()], c=[OSError()], optional_c=[KeyError()])
+
+    def send_all(context):
+        for name in context.each("names", [*"abc"]):
+            with contextlib.suppress(KeyError):
+                service.step(context, f"optional_{name}")
+            service.step(context, name)
+
+    def insist(context):
+        for n in range(5):
+            try:
+                context.step("all", send_all, context) if in_step else send_all(context)
+                break
+            except OSError:
+                context.sleep(f"pause:{n}", pause)
+        context.sleep("last", 60)
+        return n
+
+    assert finish(insist) == 2
+    assert " ".join(service.calls) == "optional_a a a optional_b b optional_c c c"
+
+
+def test_items_may_retry_one_step_until_it_succeeds():
+    service = Service(call=[OSError(), OSError()])
+
+    def poll(context):
+        for n in context.each("tries", range(5)):
+            with contextlib.suppress(OSError):
+                service.step(context, "call")
+                return n
+            context.sleep(f"pause:{n}", 60)
+
+    assert finish(poll) == 2
+
+
+@pytest.mark.parametrize("cancels_again", [True, False])
+def test_step_that_the_task_has_cancelled_waits_for_its_cancellation(
+    cancels_again, monkeypatch
+):
+    if not cancels_again:
+        monkeypatch.setattr(errors, "CANCELLATION_MARGIN_SECONDS", 0)
+    calls = []
+
+    async def quote(limit):
+        calls.append("quote")
+        if len(calls) == 1:
+            limit.reschedule(0)
+            await asyncio.Event().wait()
+
+    async def ship(context):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(
+                0.2 if calls and cancels_again else None
+            ) as limit:
+                await context.astep("quote", quote, limit)
+        await context.asleep("pause", 60)
+
+    finish(ship)
+    assert len(calls) == (1 if cancels_again else 2)
