@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 MAX_STEP_NAME_LENGTH = 255
 # The same for the name of a loop, sleep or signal, which is stored with a prefix.
 MAX_PREFIXED_NAME_LENGTH = 200
+# A signal shares its row only with the first wait for it. Workers of earlier releases
+# therefore still see the timeout of that wait, and none of the later waits.
+REPEATED_WAIT_PREFIX = f"{StepKind.SIGNAL}#"
 
 #: Matches a sleep or a wait for a signal that a run has begun, and that none has passed.
 OPEN_WAIT = Q(wake_at__isnull=False, ended_at__isnull=True)
@@ -41,6 +44,11 @@ def get_stored_name(name: object, kind: StepKind | None = None) -> str:
         raise ValueError(f"The name of a {noun} contains {invalid_text}: {name!r}.")
     # The prefix keeps the sender of a signal from making a run skip a step of that name.
     return name if kind is None else kind.value + ":" + name
+
+
+def get_repeated_wait_name(signal: str, timeouts: int) -> str:
+    """Return the stored name of a wait for a signal, after this many waits have timed out."""
+    return f"{REPEATED_WAIT_PREFIX}{timeouts + 1}:{signal}"
 
 
 def get_step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:

@@ -21,7 +21,13 @@ from django_leasequeue.jobs.lease_guard import row_with_valid_lease
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
-from django_leasequeue.steps.lookups import filter_current_step, get_step_queryset
+from django_leasequeue.steps.lookups import (
+    REPEATED_WAIT_PREFIX,
+    UNRECEIVED_SIGNAL,
+    filter_current_step,
+    get_step_queryset,
+    get_stored_name,
+)
 from django_leasequeue.steps.records import (
     STEP_RETRY_SECONDS,
     Record,
@@ -54,12 +60,10 @@ def advance_wait(
     stored_name: str,
     until: timedelta | datetime,
     details: dict[str, Any] | None = None,
-    timeouts: int = 0,
 ) -> StepState | None:
     """Begin a sleep or a wait for a signal, and end it if its time or its signal has come.
 
     `until` is used only by the first call, so that later runs don't prolong the wait.
-    `timeouts` is the number of the task's earlier waits for this signal.
     """
 
     def get_changes(step: StepState) -> dict[str, Any]:
@@ -78,26 +82,29 @@ def advance_wait(
         return changes
 
     def update(now: datetime) -> StepState:
-        if timeouts:
-            _rename_timed_out_wait(rows, job, stored_name, timeouts)
         pk, step = _read_step(rows, job, kind, stored_name, now)
+        signal = {}
+        if step.ended_at is None and stored_name.startswith(REPEATED_WAIT_PREFIX):
+            signal = _take_signal(rows, job, remove_kind_prefix(stored_name))
+            step = step._replace(**signal)
         if step.ended_at is None and (changes := get_changes(step)):
             step = step._replace(**changes)
             changes |= {"kind": kind.value, "name": stored_name, "details": details}
-            _write_step(rows, job, pk, step, changes)
+            _write_step(rows, job, pk, step, changes | signal)
         return step
 
     return _with_locked_job(rows, job, update)
 
 
-def _rename_timed_out_wait(
-    rows: QuerySet[Job], job: ClaimedJob, stored_name: str, number: int
-) -> None:
-    """Make room for the next wait, since senders look for a wait under the signal's name."""
-    new_name = f"timeout#{number}:{remove_kind_prefix(stored_name)}"
-    ids = _get_ids_by_name(rows, job, [stored_name, new_name])
-    if new_name not in ids:
-        _filter_claimed_steps(rows, job, list(ids.values())).update(name=new_name)
+def _take_signal(rows: QuerySet[Job], job: ClaimedJob, name: str) -> dict[str, Any]:
+    """Delete an unreceived signal and return its columns, or {} if there is none."""
+    signals = get_step_queryset(rows).filter(
+        UNRECEIVED_SIGNAL, job_id=job.id, name=get_stored_name(name, StepKind.SIGNAL)
+    )
+    for pk, result, signalled_at in signals.values_list("pk", "result", "signalled_at"):
+        raw_delete(_filter_claimed_steps(rows, job, [pk]))
+        return {"result": result, "signalled_at": signalled_at}
+    return {}
 
 
 def advance_loop(
@@ -135,8 +142,11 @@ def replace_records(
     """Store errors or pages of items. A record whose columns are None is deleted."""
 
     def replace(now: datetime) -> bool:
-        if ids := _get_ids_by_name(rows, job, list(columns_by_name)):
-            raw_delete(_filter_claimed_steps(rows, job, list(ids.values())))
+        existing = get_step_queryset(rows).filter(
+            job_id=job.id, round=job.round, name__in=list(columns_by_name)
+        )
+        if ids := list(existing.values_list("pk", flat=True)):
+            raw_delete(_filter_claimed_steps(rows, job, ids))
         for name, columns in columns_by_name.items():
             if columns is not None:
                 values = {"kind": kind.value, "name": name, "ended_at": now, **columns}
@@ -171,15 +181,6 @@ def _with_locked_job(
     if result is None:
         check_lease(rows, job)
     return result
-
-
-def _get_ids_by_name(
-    rows: QuerySet[Job], job: ClaimedJob, names: list[str]
-) -> dict[str, int]:
-    steps = get_step_queryset(rows).filter(
-        job_id=job.id, round=job.round, name__in=names
-    )
-    return dict(steps.values_list("name", "pk"))
 
 
 def _filter_claimed_steps(

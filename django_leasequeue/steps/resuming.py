@@ -22,17 +22,12 @@ from django_leasequeue.jobs.error_list import WORKERS_LOST_CLASS_PATH, get_last_
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import find_jobs_with_steps, get_step_queryset
+from django_leasequeue.steps.reports import remove_kind_prefix
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
 
-_SIGNAL_PREFIX = f"{StepKind.SIGNAL}:"
-_TIMED_OUT = Q(
-    kind=StepKind.SIGNAL.value,
-    name__startswith=_SIGNAL_PREFIX,
-    signalled_at=None,
-    ended_at__isnull=False,
-)
+_TIMED_OUT = Q(kind=StepKind.SIGNAL.value, signalled_at=None, ended_at__isnull=False)
 # Matches the traceback of an error that was raised inside a step.
 _STEP_FRAME = re.compile(r'leasequeue.worker.context\.py", line \d+, in \w*step\b')
 
@@ -78,11 +73,18 @@ def _find_fatal_timeouts(
         str(error.get(key)) for key in ("exception_class", "message", "traceback")
     )
     uncaught = traceback if class_path.endswith("ExceptionGroup") else message
-    timeouts = dict(records.filter(_TIMED_OUT).values_list("pk", "name"))
+    waits = records.filter(kind=StepKind.SIGNAL.value).order_by("pk")
+    # A task has moved past a timeout if it has waited for the signal again.
+    latest = {
+        remove_kind_prefix(name): pk for pk, name in waits.values_list("pk", "name")
+    }
+    timeouts = dict(
+        waits.filter(_TIMED_OUT, pk__in=latest.values()).values_list("pk", "name")
+    )
     fatal = {
         pk
         for pk, name in timeouts.items()
-        if str(SignalTimeout(job_id, name.removeprefix(_SIGNAL_PREFIX))) in uncaught
+        if str(SignalTimeout(job_id, remove_kind_prefix(name))) in uncaught
     }
     # A step that fails or crashes leaves no record, although the task had moved on.
     if class_path == WORKERS_LOST_CLASS_PATH or _STEP_FRAME.search(traceback):

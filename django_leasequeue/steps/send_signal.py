@@ -28,10 +28,12 @@ from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.lookups import (
+    REPEATED_WAIT_PREFIX,
     filter_current_step,
     get_step_queryset,
     get_stored_name,
 )
+from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.tasks import serialization
 
 if TYPE_CHECKING:
@@ -82,7 +84,8 @@ def _store_signal(
         signal = {"result": Value(text, output_field=TextField()), "signalled_at": now}
         changes = events.build_user_event_update(events.SIGNALLED, now, name=name)
         steps = get_step_queryset(rows)
-        if step is None or step.ended_at is not None:
+        is_awaited = step is not None and step.ended_at is None
+        if step is None or not is_awaited or step.name != stored_name:
             step = steps.model(
                 job_id=pk,
                 # A wait that has timed out stays so. The signal is kept for the next wait,
@@ -98,8 +101,8 @@ def _store_signal(
             steps.bulk_create([step])
         else:
             db.filter_by_ids(steps, [step.pk]).update(**signal)
-            if status == Status.PENDING and run_at > now:
-                changes["run_at"] = db.DatabaseNow()
+        if is_awaited and status == Status.PENDING and run_at > now:
+            changes["run_at"] = db.DatabaseNow()
         job_row.update(**changes)
     return True
 
@@ -107,17 +110,32 @@ def _store_signal(
 def _read_latest_step(
     rows: QuerySet[Job], pk: int, round: int, stored_name: str
 ) -> Step | None:
-    """Return the signal's step, even if it is newer than the transaction's snapshot.
+    """Return the step that holds the signal, or else the last wait for the signal."""
+    steps = _read_past_snapshot(
+        filter_current_step(rows, pk, round, StepKind.SIGNAL, stored_name)
+    )
+    if any(step.ended_at and not step.signalled_at for step in steps):
+        repeated = get_step_queryset(rows).filter(
+            job_id=pk, round=round, name__startswith=REPEATED_WAIT_PREFIX
+        )
+        steps += [
+            step
+            for step in _read_past_snapshot(repeated)
+            if remove_kind_prefix(step.name) == remove_kind_prefix(stored_name)
+        ]
+    return max(steps, key=lambda step: (bool(step.signalled_at), step.pk), default=None)
+
+
+def _read_past_snapshot(steps: QuerySet[Step]) -> list[Step]:
+    """Return the steps, even those that are newer than the transaction's snapshot.
 
     On PostgreSQL, such a step has already made the lock on the job's row fail.
     """
-    steps = filter_current_step(rows, pk, round, StepKind.SIGNAL, stored_name)
-    connection = connections[rows.db]
+    connection = connections[steps.db]
     can_bypass_snapshot = db.locking_read_bypasses_snapshot(connection)
     if can_bypass_snapshot and not db.reads_see_latest_commits(connection):
         steps = db.force_index(steps.select_for_update(), "leasequeue_step_name")
-    # A late signal has a lower round than the wait that it missed.
-    return min(steps.defer("result"), key=lambda step: step.round, default=None)
+    return list(steps.defer("result", "details"))
 
 
 def _get_refusal_reason(

@@ -130,7 +130,7 @@ def test_begun_item_is_finished_although_its_row_no_longer_matches(rows):
             context.step(f"mark:{effect.name}", mark, effect)
             if effect.name == "a":
                 context.sleep("pause", 60)
-            service.step(context, effect.upper)
+            context.step(effect.upper, service, effect.upper)
 
     create_rows("abcd")
     with simulate_crash(after="mark:c"):
@@ -170,7 +170,11 @@ def test_chunk_has_the_same_rows_after_a_sleep():
         for chunk in context.each("rows", UNMARKED, chunk_size=2):
             context.step(f"mark:{chunk[0].pk}", mark, chunk[0])
             context.sleep(f"pause:{chunk[0].pk}", 60)
-            service.step(context, "".join(effect.name for effect in chunk))
+            context.step(
+                "".join(effect.name for effect in chunk),
+                service,
+                "".join(effect.name for effect in chunk),
+            )
 
     create_rows("abcde")
     finish(export)

@@ -5,7 +5,6 @@ import contextlib
 import json
 import smtplib
 import subprocess
-from dataclasses import dataclass
 from http import HTTPStatus
 from types import SimpleNamespace
 
@@ -29,11 +28,11 @@ def test_handled_error_stays_decided(then, in_handler):
     service = Service(charge=[KeyError()], later=[OSError()])
 
     def fall_back(context):
-        service.step(context, "invoice")
+        context.step("invoice", service, "invoice")
         if "sleep" in then:
             context.sleep("term", 60)
         if then == "step fails":
-            service.step(context, "later")
+            context.step("later", service, "later")
         if then == "library fails":
             service("later")
         if then == "sleep and raise" and context.attempt == 1:
@@ -59,9 +58,9 @@ def test_failure_names_a_step_that_the_retry_does_not_call():
 
     def collect(context):
         try:
-            service.step(context, "charge")
+            context.step("charge", service, "charge")
         except KeyError:
-            service.step(context, "invoice")
+            context.step("invoice", service, "invoice")
         raise OSError
 
     with pytest.raises(JobFailed, match="had handled an error of its step 'charge'"):
@@ -75,9 +74,9 @@ def test_error_that_ends_the_attempt_after_a_cleanup_is_retried(replacement):
 
     def collect(context):
         try:
-            service.step(context, "charge")
+            context.step("charge", service, "charge")
         except KeyError:
-            service.step(context, "alert")
+            context.step("alert", service, "alert")
             if replacement:
                 raise replacement() from None
             raise
@@ -130,11 +129,6 @@ class KeywordError(Exception):
         return f"{self.status.phrase} {len(self.response.token)}"
 
 
-@dataclass(frozen=True)
-class FrozenError(Exception):
-    code: int
-
-
 class Abort(BaseException):
     pass
 
@@ -146,7 +140,6 @@ class Abort(BaseException):
             lambda: KeywordError(status=HTTPStatus.GONE),
             lambda e: (e.status.name, e.response.status_code),
         ),
-        (lambda: FrozenError(3), lambda e: e.code),
         (Abort, type),
         (lambda: StopIteration(3), lambda e: e.value),
         (
@@ -178,7 +171,7 @@ def test_task_can_catch_any_error_sleep_and_call_the_step_again(create, read):
     def poll(context):
         for n in range(5):
             try:
-                service.step(context, "call")
+                context.step("call", service, "call")
                 break
             except type(expected) as error:
                 assert (str(error), read(error)) == (str(expected), read(expected))
@@ -218,13 +211,13 @@ def test_error_that_cannot_be_rebuilt_is_retried_unless_steps_followed(
 
     def collect(context):
         try:
-            service.step(context, "charge")
+            context.step("charge", service, "charge")
         except KeywordError as error:
             assert missing == "class" or error.response.token
             if has_fallback:
-                service.step(context, "invoice")
+                context.step("invoice", service, "invoice")
             context.sleep("pause", 60)
-            service.step(context, "charge")
+            context.step("charge", service, "charge")
 
     with job_of(collect):
         outcomes()
@@ -248,8 +241,8 @@ def test_failed_loop_or_outer_step_can_be_called_again(in_step, pause):
     def send_all(context):
         for name in context.each("names", [*"abc"]):
             with contextlib.suppress(KeyError):
-                service.step(context, f"optional_{name}")
-            service.step(context, name)
+                context.step(f"optional_{name}", service, f"optional_{name}")
+            context.step(name, service, name)
 
     def insist(context):
         for n in range(5):
@@ -271,7 +264,7 @@ def test_items_may_retry_one_step_until_it_succeeds():
     def poll(context):
         for n in context.each("tries", range(5)):
             with contextlib.suppress(OSError):
-                service.step(context, "call")
+                context.step("call", service, "call")
                 return n
             context.sleep(f"pause:{n}", 60)
 

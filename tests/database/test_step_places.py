@@ -139,6 +139,7 @@ def test_task_waits_again_and_gets_an_answer_from_between_the_waits(
             except SignalTimeout:
                 context.sleep(f"grace:{n}", 100)
                 context.step(f"remind:{n}", sent.append, n)
+        assert not Job.objects.get().signal("approval", "again")
         context.sleep("last", 1)
         return [answer, n]
 
@@ -150,6 +151,20 @@ def test_task_waits_again_and_gets_an_answer_from_between_the_waits(
         ]
         run_jobs(through=3600)
         assert (job.wait(), len(sent)) == (["yes", reminders], reminders)
+
+
+def test_signal_wakes_a_second_wait_that_a_resume_has_reopened():
+    def refund(context):
+        with contextlib.suppress(SignalTimeout):
+            return ["first", context.wait_for("approval", 60)]
+        return ["second", context.wait_for("approval", 60)]
+
+    with job_of(refund) as job, moving_clock():
+        assert outcomes(through=200, raises=False)[-1] == "failed"
+        job.resume(keep_steps=True)
+        assert outcomes() == ["snoozed"]
+        job.signal("approval", "yes")
+        assert outcomes() == ["succeeded"] and job.wait() == ["second", "yes"]
 
 
 def test_late_signal_does_not_change_a_timeout():

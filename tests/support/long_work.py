@@ -62,7 +62,3 @@ class Service:
         self.calls.append(name)
         if self.errors.get(name):
             raise self.errors[name].pop(0)
-
-    def step(self, context, name):
-        """Call the service in a step of the same name."""
-        context.step(name, self, name)

@@ -10,6 +10,8 @@ from django_leasequeue.exceptions import (
     JobRunAborted,
     JobSuspended,
     JobTimeout,
+    Retry,
+    Snooze,
     StepRefused,
 )
 
@@ -73,8 +75,10 @@ def _get_members(value: Any) -> tuple[Any, ...]:
     return tuple(value) if type(value) in (list, tuple, set) else ()
 
 
-def is_raised_in(modules: set[str | None], error: BaseException) -> bool:
-    """Return whether the exception has its origin in one of these modules."""
+def is_raised_by_task(error: BaseException, modules: set[str | None]) -> bool:
+    """Return whether the task has raised an exception by itself, in one of its `modules`."""
+    if isinstance(error, Retry | Snooze):
+        return True
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return (
         bool(frames)

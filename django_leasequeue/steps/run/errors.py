@@ -64,9 +64,9 @@ class CaughtErrors:
         #: The number of sleeps and waits that the run has reached.
         self.pauses = 0
         #: The modules that count as the task's own code.
-        self.task_modules = {
-            getattr(steps.context.task and steps.context.task.func, "__module__", None)
-        }
+        self.task_modules = {blame.get_calling_module()}
+        if (task := steps.context.task) is not None:
+            self.task_modules.add(task.func.__module__)
         # The errors that this run has raised or replayed, by the name of their record.
         self._raised: dict[str, CaughtError] = {}
         self._raised_by_step: dict[str, list[CaughtError]] = defaultdict(list)
@@ -280,7 +280,7 @@ class CaughtErrors:
         errors = list(self._raised.values()) if scope is None else scope.errors
         errors = [caught for caught in errors if not caught.is_final]
         blamed = self._get(blame.find_causes(error))
-        is_own = not blamed and blame.is_raised_in(self.task_modules, error)
+        is_own = not blamed and blame.is_raised_by_task(error, self.task_modules)
         if is_own:
             handling = self._get(blame.find_causes(error, with_context=True))
             blamed = {caught for caught in handling if not self._is_long_past(caught)}

@@ -13,7 +13,7 @@ from django_leasequeue.exceptions import SignalTimeout, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
-from django_leasequeue.steps.lookups import get_stored_name
+from django_leasequeue.steps.lookups import get_repeated_wait_name, get_stored_name
 from django_leasequeue.steps.open_steps import StepState, advance_wait
 from django_leasequeue.steps.records import Record
 from django_leasequeue.steps.run.generators import WaitGenerator
@@ -44,21 +44,20 @@ def pass_or_suspend(steps: StepRunner, wait: Wait) -> WaitGenerator:
             steps.errors.note_step(stored_name)
         yield from steps.synchronize()
         timeouts = 0 if signal is None else _replay_timeout(steps, signal, stored_name)
-        record = journal.records.get(stored_name)
-        if record is None or not record.has_timed_out:
-            record = yield from journal.find(stored_name, wait.kind)
-            if record is not None and record.ended_at is not None:
-                return (yield from journal.read_result(record))
+        if timeouts:
+            stored_name = get_repeated_wait_name(wait.name, timeouts)
+        record = yield from journal.find(stored_name, wait.kind)
+        if record is not None and record.ended_at is not None:
+            return (yield from journal.read_result(record))
         details = journal.describe_place()
         step: StepState = yield from steps.queries.write(
-            advance_wait, wait.kind, stored_name, until, details, timeouts
+            advance_wait, wait.kind, stored_name, until, details
         )
         if signal is not None and step.ended_at and not step.signalled_at:
             journal.timeouts[signal][timeouts + 1] = Record(
                 0, stored_name, details=details
             )
             journal.passed_timeouts[signal] = timeouts + 1
-            journal.records.pop(stored_name, None)
             raise SignalTimeout(steps.job.id, signal)
     if step.ended_at is None:
         assert step.wake_at is not None
