@@ -46,8 +46,8 @@ class Dedup:
     - `replace`: if it is pending, replace its arguments, but not its due time.
     - `postpone`: with `replace`, also set its due time to the duplicate's `delay` or
       `run_at`, or else to now.
-    - `rerun`: if it is running, run it once more after it finishes. With `replace`,
-      that run gets the newest arguments.
+    - `rerun`: if it is running or has recorded steps, run it once more after it
+      finishes. With `replace`, that run gets the newest arguments.
 
     Raises ValueError or TypeError for invalid values.
     """

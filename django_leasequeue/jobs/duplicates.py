@@ -192,7 +192,16 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
     if rules.extend and holder.dedup_ttl is not None:
         outcome = DispatchOutcome.EXTENDED
         columns["dedup_until"] = db.DatabaseNow(holder.dedup_ttl)
-    if holder.status == Status.PENDING and rules.replace:
+    rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
+    ids = [holder.pk] if _depends_on_steps(prepared, holder) else []
+    with_steps = find_jobs_with_steps(rows, ids)
+    # A pending job with steps won't repeat them, so it needs a rerun as a running job does.
+    # `replace` restarts it instead, unless it is only on its way to another process.
+    needs_rerun = rules.rerun and (
+        holder.status == Status.RUNNING
+        or (with_steps and (holder.redelivered or not rules.replace))
+    )
+    if holder.status == Status.PENDING and rules.replace and not needs_rerun:
         outcome = DispatchOutcome.REPLACED
         columns |= {
             "args": prepared.values["args"],
@@ -202,8 +211,6 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
         columns |= _get_changed_share_columns(prepared, holder)
         # The job takes over the expiry of the dispatch that supplied its new arguments.
         columns["expires_at"] = prepared.expires_at
-        rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
-        with_steps = find_jobs_with_steps(rows, [holder.pk] if holder.claims else [])
         if with_steps:
             # The job's saved step results were computed from the old arguments. Restart
             # it with fresh attempts, so that they aren't reused.
@@ -216,7 +223,7 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
                 columns["blocked"] = row_updates.unblock_from_limits_expression(
                     prepared.limits
                 )
-    if holder.status == Status.RUNNING and rules.rerun:
+    if needs_rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
         if holder.superseded_by is not None:
@@ -233,6 +240,13 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
         # sooner than a new job would have.
         columns["expires_at"] = _later_expiry_expression(prepared)
     return DuplicateAction(outcome, columns)
+
+
+def _depends_on_steps(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether the duplicate's effect depends on steps that the job may have recorded."""
+    rules = prepared.required_dedup
+    has_run = holder.status == Status.PENDING and holder.claims > 0
+    return has_run and (rules.replace or rules.rerun)
 
 
 def _may_expire_while_claimed(holder: Job) -> bool:
@@ -299,6 +313,9 @@ def must_lock_existing_job(
     renewing the lease, so that change is written after the commit.
     """
     if not dedup.holds_dedup_id(holder):
+        return True
+    # Without the lock, a worker could add or delete steps while they are looked up.
+    if any(_depends_on_steps(prepared, holder) for prepared in dispatches):
         return True
     columns = {
         name

@@ -57,6 +57,12 @@ RELEASED_MANUALLY = "by_hand"
 PROCESS_REPLACED = "process_replaced"
 ISOLATION = "isolation"
 TIMEOUT_NEAR = "timeout_near"
+# The wording of each in the worker's log.
+LOOP_RELEASE_REASONS = {
+    PROCESS_REPLACED: "to continue in a new process",
+    ISOLATION: "to free this process after a crash",
+    TIMEOUT_NEAR: "to continue with a new time limit",
+}
 
 
 def build_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:

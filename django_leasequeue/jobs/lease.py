@@ -29,6 +29,7 @@ from django_leasequeue.jobs.row_updates import (
     as_running_job_rows,
     build_not_started_columns,
     build_release_columns,
+    defer_reruns,
     get_requests_during_run,
 )
 from django_leasequeue.jobs.selection import JobSelection
@@ -252,6 +253,7 @@ def _release_skipping_locked(
     """Release the unlocked jobs in `jobs`, and return their rows."""
     released: set[int] = set()
     locked = db.lock_available_rows(as_running_job_rows(jobs.order_by("pk")))
+    locked = defer_reruns(rows, locked)
     for (buffer, *_), group in _group_rows_needing_same_update(locked, death, why):
         changes = build_release_columns(group[0], death, solo, why)
         if death is None and why is None:
@@ -366,7 +368,7 @@ def _force_release_batch(
         ]
         # Rows with the same new values share one UPDATE. Usually that is all of them.
         groups = defaultdict(list)
-        for row in targeted:
+        for row in defer_reruns(rows, targeted):
             groups[get_requests_during_run(row)].append(row)
         for group in groups.values():
             changes = build_release_columns(group[0], death=None, why=RELEASED_MANUALLY)

@@ -17,6 +17,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.row_updates import (
     as_running_job_rows,
     build_release_columns,
+    defer_reruns,
 )
 from django_leasequeue.states import Status
 
@@ -72,9 +73,8 @@ def _recover_lost_jobs(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]
     the jobs that wait for those keys.
     """
     freed: Counter[str] = Counter()
-    for row in db.lock_available_rows(
-        as_running_job_rows(lost), index="leasequeue_lease"
-    ):
+    locked = db.lock_available_rows(as_running_job_rows(lost), index="leasequeue_lease")
+    for row in defer_reruns(rows, locked):
         freed.update(get_concurrency_keys(row))
         how = "its lease ended without a renewal"
         changes = build_release_columns(row, how, solo=bool(row.suspect))

@@ -41,6 +41,7 @@ from django_leasequeue.jobs.error_list import (
 from django_leasequeue.jobs.events import (
     CANCELLED,
     LEASE_LOST,
+    LOOP_RELEASE_REASONS,
     RELEASED,
     RELEASED_MANUALLY,
     RESULT_NOT_STORED,
@@ -64,6 +65,7 @@ from django_leasequeue.states import (
     Blocked,
     Status,
 )
+from django_leasequeue.steps.lookups import find_jobs_with_steps
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -210,9 +212,18 @@ def _build_error_columns(
 def _build_release_event(job: ClaimedJob, why: str) -> JobColumns:
     # Leave the job's claim count out of the event. One UPDATE may write this event to
     # several jobs, and their counts can differ.
-    return build_event_update(
+    columns = build_event_update(
         RELEASED, job.estimate_database_time(), worker=job.worker, why=why
     )
+    if why in LOOP_RELEASE_REASONS:
+        # The job keeps its place in the queue, but the time that it ran is no waiting time.
+        columns["unblocked_at"] = db.DatabaseNow()
+        # A loop may be released hundreds of times, which would displace all other events.
+        is_recorded = When(events__contains=f'"why":"{why}"', then=F("events"))
+        columns["events"] = Case(
+            is_recorded, default=columns.get("events"), output_field=TextField()
+        )
+    return columns
 
 
 def _build_finished_columns(status: Status) -> JobColumns:
@@ -303,6 +314,23 @@ def get_requests_during_run(row: RunningJobRow) -> tuple[bool, bool, int | None]
     return row.rerun, row.cancel_requested_at is not None, row.superseded_by
 
 
+def defer_reruns(
+    rows: QuerySet[Job], locked: list[RunningJobRow]
+) -> list[RunningJobRow]:
+    """Return locked jobs that are about to be requeued, without the reruns that must wait.
+
+    A job with steps continues from them, or frequent requests would keep it from ever
+    finishing. Its request stays in the database, and takes effect when the job ends. A job
+    that was also asked to stop ends with this run.
+    """
+    ids = [row.pk for row in locked if row.rerun and not row.cancel_requested_at]
+    with_steps = find_jobs_with_steps(rows, ids)
+    return [
+        row._replace(rerun=False, superseded_by=None) if row.pk in with_steps else row
+        for row in locked
+    ]
+
+
 def build_release_columns(
     row: RunningJobRow, death: str | None, solo: bool = False, why: str | None = None
 ) -> JobColumns:
@@ -387,10 +415,7 @@ def build_restart_columns() -> JobColumns:
     return {
         "args": Coalesce(F("next_args"), F("args"), output_field=text),
         "kwargs": Coalesce(F("next_kwargs"), F("kwargs"), output_field=text),
-        "next_args": None,
-        "next_kwargs": None,
         **build_attempt_reset_columns(),
-        "rerun": False,
         "cancel_requested_at": None,
         "superseded_by": None,
         "expires_at": None,
@@ -402,9 +427,11 @@ def build_attempt_reset_columns() -> JobColumns:
     """Return the column values that reset a job's attempts, crash counters, result and progress.
 
     Its errors are kept. Incrementing `round` makes the job ignore its saved step
-    results, because each is stored with the round in which it ran.
+    results, because each is stored with the round in which it ran. The new round fulfils
+    any request for a rerun.
     """
     return {
+        **CLEAR_RERUN_REQUEST,
         "round": F("round") + 1,
         "attempts": 0,
         **RESET_CRASH_COUNTERS,

@@ -47,6 +47,7 @@ from django_leasequeue.jobs.row_updates import (
     RequestsDuringRun,
     build_outcome_columns,
     build_run_timing_columns,
+    defer_reruns,
     get_requests_during_run,
     progress_expression,
     results_expression,
@@ -55,6 +56,7 @@ from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
     Outcome,
+    Released,
     RetryLater,
     Snoozed,
     Succeeded,
@@ -300,7 +302,7 @@ def _lock_jobs_and_store_outcomes(
 ) -> list[SettleResult]:
     results_by_job: dict[ClaimedJob, SettleResult] = {}
     with db.write_transaction(rows):
-        held = _lock_jobs(rows, [job for job, _ in finished], token_only)
+        held = _lock_jobs(rows, finished, token_only)
         outcomes = _end_waits_of_signalled_jobs(rows, finished)
         for columns, jobs in _group_jobs_needing_same_update(outcomes, held):
             removable = [job for job in jobs if allow_delete and held[job].can_delete]
@@ -358,7 +360,7 @@ def _rows_with_valid_leases(
 
 
 def _lock_jobs(
-    rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool
+    rows: QuerySet[Job], finished: _FinishedRuns, token_only: bool
 ) -> dict[ClaimedJob, RequestsDuringRun]:
     """Lock the rows of the jobs that this worker still owns.
 
@@ -366,8 +368,11 @@ def _lock_jobs(
     it or replace it with a newer job.
     """
     by_buffer = defaultdict(list)
-    for job in jobs:
+    requeued = set()
+    for job, outcome in finished:
         by_buffer[job.safety_buffer].append(job)
+        if isinstance(outcome, RetryLater | Snoozed | Released):
+            requeued.add((job.id, job.token))
     deletable = Q(dedup_id__isnull=True)
     if db.can_delete_during_insert_conflict(rows.db):
         deletable = no_dedup_window_condition()
@@ -388,7 +393,9 @@ def _lock_jobs(
             "events",
         )
         locked = db.lock_available_rows(valid.values_list(*columns, named=True))
+        pausing = [row for row in locked if (row.pk, row.processing_token) in requeued]
         by_id = {row.pk: row for row in locked}
+        by_id.update((row.pk, row) for row in defer_reruns(rows, pausing))
         for job in buffer_group:
             row = by_id.get(job.id)
             if row is not None and row.processing_token == job.token:

@@ -196,6 +196,7 @@ class Job(models.Model):
     # When the job stopped waiting for a limit, a group or other jobs, or NULL if it
     # never had to. Monitoring measures the job's wait for a worker from this time.
     # Updating `run_at` instead would cost the job its position in the queue.
+    # A loop that releases its job sets this time too.
     unblocked_at = UTCDateTimeField(_("unblocked at"), null=True)
 
     # The time limit of a run in seconds, if the dispatch set one. 0 means no limit, and

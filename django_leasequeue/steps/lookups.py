@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from django.db import connections
 from django.db.models import Count, F, Q, QuerySet
 
 from django_leasequeue import db
@@ -67,16 +68,28 @@ def filter_current_step(
     return get_step_queryset(rows).filter(is_current, job_id=job_id, name=stored_name)
 
 
+def needs_locking_read(rows: QuerySet[Job]) -> bool:
+    """Return whether this transaction sees the latest steps only with FOR UPDATE."""
+    connection = connections[rows.db]
+    can_bypass_snapshot = db.locking_read_bypasses_snapshot(connection)
+    return can_bypass_snapshot and not db.reads_see_latest_commits(connection)
+
+
 def find_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> dict[int, bool]:
     """Find the jobs whose runs have recorded steps in the current round.
 
-    Map the id of each to whether the job is in a sleep or a wait for a signal.
+    Map the id of each to whether the job is in a sleep or a wait for a signal. If the caller
+    has locked the jobs, steps that are newer than its snapshot are found too.
     """
     if not ids:
         return {}
     steps = get_step_queryset(rows).filter(
         job_id__in=ids, round=F("job__round"), attempt__gt=0
     )
+    if needs_locking_read(rows):
+        locked = db.force_index(steps.select_for_update(), "leasequeue_step_name")
+        found = set(locked.annotate(is_open=OPEN_WAIT).values_list("job_id", "is_open"))
+        return {pk: (pk, True) in found for pk, _ in found}
     counts = steps.values_list("job_id").annotate(waits=Count("pk", filter=OPEN_WAIT))
     return {pk: waits > 0 for pk, waits in counts}
 

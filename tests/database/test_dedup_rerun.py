@@ -4,10 +4,12 @@ from datetime import timedelta
 from uuid import uuid4
 
 import pytest
+from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Job
+from django_leasequeue.jobs import duplicates
+from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -16,7 +18,9 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from tests.support.job_rows import claim, row
+from tests.support.callers import caller
+from tests.support.helpers import DEADLINE, paused
+from tests.support.job_rows import claim, isolation, row
 from tests.tasks import add
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
@@ -251,3 +255,144 @@ def test_repeated_settle_does_not_end_rerun(running):
     (again,) = claim(token=uuid4())
     assert settle(running, Succeeded("3")) == "written"
     assert row(again)["status"] == "running"
+
+
+# --- Jobs that are under way
+
+
+def record_step(job):
+    Step.objects.create(
+        job_id=job.id,
+        round=job.round,
+        name="read",
+        attempt=1,
+        seconds=0,
+        recorded_at=job.claimed_at,
+    )
+
+
+def claim_now():
+    Job.objects.all().run_now()
+    (job,) = claim()
+    return job
+
+
+def end_with_forced_release(job):
+    assert Job.objects.all().force_release().released == {job.id}
+
+
+def end_with_release_by_loop(job):
+    assert settle(job, Released(why="timeout_near")) == "written"
+
+
+for_each_pause = pytest.mark.parametrize(
+    "pause", [*RUN_ENDINGS[2:], end_with_forced_release, end_with_release_by_loop]
+)
+
+
+@for_each_pause
+def test_rerun_waits_for_end_of_job_with_steps(running, pause):
+    record_step(running)
+    dispatch(3, 4, rerun=True, replace=True)
+    pause(running)
+    continued = claim_now()
+    assert (continued.round, continued.args) == (1, "[1,2]")
+    end_with_failure(continued)
+    (again,) = claim()
+    assert (again.round, again.args, row(again)["rerun"]) == (2, "[3,4]", False)
+
+
+@for_each_pause
+def test_paused_job_with_steps_accepts_rerun(running, pause):
+    record_step(running)
+    pause(running)
+    due_at = row(running)["run_at"]
+    with transaction.atomic():
+        assert dispatch(rerun=True).outcome == "rerun"
+    assert row(running)["run_at"] == due_at
+    for round in (1, 2):
+        job = claim_now()
+        assert job.round == round
+        end_with_success(job)
+    assert row(running)["status"] == "succeeded"
+
+
+def test_steps_of_earlier_round_need_no_rerun(running):
+    record_step(running)
+    dispatch(rerun=True)
+    end_with_success(running)
+    assert dispatch(rerun=True).outcome == "skipped"
+
+
+@for_each_pause
+def test_rerun_after_cancel_request_discards_steps(running, pause):
+    record_step(running)
+    Job.objects.all().cancel()
+    dispatch(rerun=True)
+    pause(running)
+    assert [job.round for job in claim()] == [2]
+
+
+@pytest.mark.parametrize(
+    "restart",
+    [
+        lambda: dispatch(5, 6, replace=True),
+        lambda: dispatch(5, 6, replace=True, rerun=True),
+        lambda: Job.objects.all().change(args=[5, 6]),
+    ],
+)
+def test_new_arguments_override_waiting_rerun(running, restart):
+    record_step(running)
+    dispatch(3, 4, rerun=True, replace=True)
+    end_with_retry(running)
+    restart()
+    job = claim_now()
+    assert (job.round, job.args, row(job)["next_args"]) == (2, "[5,6]", None)
+    end_with_success(job)
+    assert claim() == []
+
+
+def test_debouncing_does_not_restart_interrupted_job(running):
+    record_step(running)
+    end_with_release_by_loop(running)
+    assert dispatch(3, 4, rerun=True, replace=True, postpone=True).outcome == "rerun"
+    after = row(running)
+    assert (after["round"], after["args"], after["next_args"]) == (1, [1, 2], [3, 4])
+
+
+def test_cancel_withdraws_waiting_rerun(running):
+    record_step(running)
+    end_with_snooze(running)
+    assert dispatch(rerun=True).outcome == "rerun"
+    Job.objects.all().cancel()
+    assert (row(running)["status"], row(running)["rerun"]) == ("cancelled", False)
+
+
+def test_rerun_survives_removal_of_job_during_dispatch(running):
+    record_step(running)
+    end_with_release_by_loop(running)
+    with caller() as view, paused(duplicates, "must_lock_existing_job") as found:
+        result = view.start(lambda: dispatch(rerun=True))
+        found.wait()
+        end_with_success(claim_now())
+        Job.objects.all().remove()
+        found.resume()
+        assert result.result(DEADLINE).added
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
+@pytest.mark.parametrize("option", ["rerun", "replace"])
+def test_duplicate_sees_steps_newer_than_its_snapshot(running, option):
+    with (
+        caller() as worker,
+        isolation("repeatable read", read_past_snapshot=True),
+        transaction.atomic(),
+    ):
+        assert not Step.objects.exists()
+        worker.do(lambda: record_step(running))
+        worker.do(lambda: end_with_snooze(running))
+        dispatch(**{option: True})
+    after = row(running)
+    assert (after["rerun"], after["round"]) == (
+        (True, 1) if option == "rerun" else (False, 2)
+    )

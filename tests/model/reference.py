@@ -180,6 +180,10 @@ class Job:
         return next((limit.key for limit in self.limits if limit.per is None), None)
 
     @property
+    def has_records(self):
+        return bool(self.steps or self.loops or self.open_waits or self.passed_waits)
+
+    @property
     def lane(self):
         return self.queue, self.priority
 
@@ -399,7 +403,12 @@ class Model:
         holder.suppressed += 1
         if extend and holder.dedup_ttl:
             outcome, holder.dedup_until = "extended", self.now + holder.dedup_ttl
-        if replace and holder.status == "pending":
+        is_paused = holder.status == "pending" and holder.has_records
+        needs_rerun = rerun and (
+            holder.status == "running"
+            or (is_paused and (holder.redelivered or not replace))
+        )
+        if replace and holder.status == "pending" and not needs_rerun:
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
             if postpone or holder.open_waits:
@@ -410,7 +419,7 @@ class Model:
             self._set_argument(holder, new.arg)
             if self._expires_before(holder, holder.run_at):
                 raise ExpectedError("ValueError")
-        if rerun and holder.status == "running":
+        if needs_rerun:
             outcome, holder.rerun, holder.superseded_by = "rerun", True, None
             if replace:
                 holder.next_arg = new.arg
@@ -426,7 +435,7 @@ class Model:
     def _set_argument(self, job, arg):
         job.arg = arg
         # The work of earlier runs belongs to the old argument, so discard it.
-        if job.steps or job.loops or job.open_waits or job.passed_waits:
+        if job.has_records:
             self._reset_round(job)
 
     def _supersede(self, new):
@@ -1125,7 +1134,8 @@ class Model:
         A request to rerun, cancel or supersede the job can override that status.
         """
         job.token = job.lease_ends = None
-        if job.rerun:
+        continues = status == "pending" and job.has_records and not job.cancel_requested
+        if job.rerun and not continues:
             self._start_round(job)
         elif (job.cancel_requested and status != "succeeded") or (
             job.superseded_by is not None and status == "pending"
@@ -1366,18 +1376,19 @@ class Model:
 
     def _finish(self, job, status):
         job.status, job.finished_at = status, self.now
+        job.rerun, job.next_arg = False, None
         job.awaits_jobs, job.after_group = False, None
 
     def _start_round(self, job, keep_steps=False):
         """Make the job pending again with a fresh set of attempts, for a retry or a rerun."""
+        job.arg = job.arg if job.next_arg is None else job.next_arg
         if keep_steps:
             self._continue_round(job)
         else:
             self._reset_round(job)
         job.status, job.run_at, job.turn = "pending", self.now, None
-        job.arg = job.arg if job.next_arg is None else job.next_arg
-        job.finished_at = job.expires_at = job.next_arg = job.superseded_by = None
-        job.rerun = job.cancel_requested = job.cancelled_for_predecessor = False
+        job.finished_at = job.expires_at = job.superseded_by = None
+        job.cancel_requested = job.cancelled_for_predecessor = False
 
     def _continue_round(self, job):
         """Reset the attempts, and forget a timeout that the task hadn't moved past."""
@@ -1408,8 +1419,8 @@ class Model:
             wait: None for wait in job.record_times if _has_signal(job, wait)
         }
         job.loops, job.open_waits, job.passed_waits = {}, {}, set()
-        job.result = job.progress = job.redelivered = None
-        job.awaits_retry = False
+        job.result = job.progress = job.redelivered = job.next_arg = None
+        job.awaits_retry = job.rerun = False
         _reset_crash_tracking(job)
 
 
