@@ -22,7 +22,7 @@ def run_job(job_id: int, *, using: str | None = None) -> str:
 
     - "succeeded", "failed", "to be retried", "snoozed" or "cancelled".
     - "lost": the job's lease was lost, so the outcome was discarded.
-    - "given back": a signal ended the run, and the job was released.
+    - "given back": the job was released, because of a signal or for a worker to continue.
 
     Raises JobNotRunnable if the job is not pending, RuntimeError inside a transaction
     or with autocommit off, and TypeError if the id is not an int.

@@ -35,16 +35,18 @@ from django_leasequeue.jobs.claimed_job import (
     group_by_lease_terms,
     new_claim_token,
 )
+from django_leasequeue.jobs.events import TIMEOUT_NEAR
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.jobs.why import why_not_runnable
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import JobSource
 from django_leasequeue.worker.child.loop import WorkerLoop
-from django_leasequeue.worker.child.runs import HeldRuns
+from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.child.stack_replies import reply_in_thread
 from django_leasequeue.worker.database_outage import IN_TRANSACTION_ERROR_MESSAGE
 from django_leasequeue.worker.drain import DrainProgress
@@ -217,9 +219,12 @@ class InProcessWorker:
     # The job loop calls the following methods to report its activity. In a normal
     # worker, these reports go to the supervisor process (see SupervisorLink).
 
-    report_job_started = report_timed_task_started = report_timed_task_overdue = (
-        report_timed_task_ended
-    ) = report_stopped_claiming = report_isolated_jobs_due = _ignore_event
+    def report_job_started(self, job: ClaimedJob, index: int) -> None:
+        pass
+
+    report_timed_task_started = report_timed_task_overdue = report_timed_task_ended = (
+        report_stopped_claiming
+    ) = report_isolated_jobs_due = _ignore_event
 
     def register_claim_token(self, token: UUID) -> bool:
         self._lease_keeper.register_claim_token(token, None)
@@ -279,6 +284,7 @@ class OneJobWorker(InProcessWorker):
         self.claimer = self
         # The exception that prevented the claim, which run() re-raises.
         self._claim_error: Exception | None = None
+        self._started_run: Run | None = None
 
     def run(self) -> int:
         """Run the job; return the number of jobs and callbacks that were unfinished at the end.
@@ -289,6 +295,24 @@ class OneJobWorker(InProcessWorker):
         if self._claim_error is not None:
             raise self._claim_error
         return unfinished
+
+    def _run_job_loop(self) -> int:
+        """Run the job, and continue it each time that its loop pauses for the time limit."""
+        unfinished = super()._run_job_loop()
+        while (
+            self._started_run is not None
+            and self._started_run.stored_outcome == Released(why=TIMEOUT_NEAR)
+            and not self.stop.is_requested
+        ):
+            self._started_run = None
+            self._drain_progress.counts.clear()
+            unfinished = super()._run_job_loop()
+            if isinstance(self._claim_error, JobNotRunnable):
+                self._claim_error = None  # For example, a worker has taken over.
+        return unfinished
+
+    def report_job_started(self, job: ClaimedJob, index: int) -> None:
+        self._started_run = self._held_runs.get_run(job.token, job.id)
 
     @property
     def outcome_label(self) -> str:

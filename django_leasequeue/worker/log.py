@@ -17,6 +17,7 @@ from django_leasequeue import loggers
 from django_leasequeue.bidi import has_rtl_letters
 from django_leasequeue.jobs.causes import truncate_to_first_line
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.events import LOOP_RELEASE_REASONS
 from django_leasequeue.loggers import LogCall, PackageLogger
 from django_leasequeue.outcomes import (
     OUTCOME_NAMES,
@@ -307,6 +308,8 @@ def log_outcome(
             details = f", to sleep for {delay.total_seconds():.1f} s"
         case Snoozed(delay):
             description = f"snoozed for {delay.total_seconds():.1f} s. Its run ended"
+        case Released(why=str(why)) if why in LOOP_RELEASE_REASONS:
+            details = f", {LOOP_RELEASE_REASONS[why]}"
         case Cancelled(reason=str(reason)):
             details = " by its own task" + (
                 f": {truncate_to_first_line(reason)}" if reason else ""

@@ -13,19 +13,19 @@ from django_leasequeue.worker.supervisor.child_process import (
 MIB = 1024 * 1024
 
 
-def is_too_large(pid, *, has_finished=True):
-    child = SimpleNamespace(pid=pid, has_finished_any_job=has_finished)
+def is_too_large(pid, *, has_started=True):
+    child = SimpleNamespace(pid=pid, has_started_any_job=has_started)
     return ChildProcess.exceeds_memory_limit(child, 100)
 
 
-def test_child_is_too_large_only_after_finishing_a_job(monkeypatch):
+def test_child_is_too_large_only_after_starting_a_job(monkeypatch):
     sizes = {1: 101, 2: 89, 3: 500}
     monkeypatch.setattr(
         children_module, "get_resident_memory_bytes", lambda pid: sizes[pid] * MIB
     )
     assert is_too_large(1)
     assert not is_too_large(2)
-    assert not is_too_large(3, has_finished=False)
+    assert not is_too_large(3, has_started=False)
 
 
 def test_memory_threshold_varies_between_children(monkeypatch):

@@ -68,6 +68,8 @@ class ChildProcess:
         # has been asked to stop claiming jobs. `is_exiting`: it has reported that it is
         # exiting.
         self.is_idle = self.stop_requested = self.is_exiting = False
+        # Whether another child has released jobs since this one began its latest claim.
+        self.may_have_missed_jobs = False
         # Whether the child was stopped by a signal at the last is_suspended() call.
         self._was_suspended = False
         # A child "is retiring" once it has stopped claiming and is only finishing its
@@ -205,15 +207,15 @@ class ChildProcess:
         )
 
     def exceeds_memory_limit(self, max_mib: int) -> bool:
-        """Return whether the child has finished a job and uses too much resident memory.
+        """Return whether the child has started a job and uses too much resident memory.
 
-        Requiring a finished job prevents endless restarts when `max_mib` is less than
+        Requiring a job prevents endless restarts when `max_mib` is less than
         the project needs just to start.
         """
         # Seed with the pid, so that a child gets the same limit on every check.
         fraction = random.Random(self.pid).uniform(_MIN_MEMORY_LIMIT_FRACTION, 1)
         return (
-            self.has_finished_any_job
+            self.has_started_any_job
             and get_resident_memory_bytes(self.pid)
             > max_mib * _BYTES_PER_MIB * fraction
         )

@@ -473,12 +473,16 @@ class Supervisor:
         slot = self._child_pool.get_slot(child)
         if child.was_replaced:
             slot.children_awaiting_job_release -= 1
-            if slot.child is not None:
-                # The replacement may have found the queue empty before these jobs were
-                # released. It only counts as idle again after its next poll.
-                slot.child.is_idle = False
+            self._require_new_claims()
         else:
             slot.on_jobs_released(self.stop.is_requested)
+
+    def _require_new_claims(self) -> None:
+        """Keep --drain going until the children have looked for jobs that were just released."""
+        for slot, child in self._child_pool.get_running_children():
+            if not slot.is_for_isolated_jobs:
+                self._read_child_messages(slot, child)
+                child.is_idle, child.may_have_missed_jobs = False, True
 
     def _shut_down(self) -> None:
         if clock.now() >= self._exit_deadline:
@@ -532,7 +536,7 @@ class Supervisor:
     ) -> None:
         match message:
             case {"do": "announce", "token": token}:
-                child.is_idle = False
+                child.is_idle = child.may_have_missed_jobs = False
                 self._lease_keeper.register_claim_token(UUID(token), child)
             case {"do": "claimed", "token": token, "term": term, "ids": ids}:
                 self._lease_keeper.add_claimed_jobs(UUID(token), {tuple(term): ids})
@@ -558,10 +562,13 @@ class Supervisor:
                 child.has_finished_any_job = True
                 self._lease_table.remove_jobs(UUID(token), ids)
                 self._count_finished_jobs(slot, outcome_label, len(ids))
+                if slot.is_for_isolated_jobs:
+                    # The job may be due again, and no longer a suspect.
+                    self._require_new_claims()
             case {"do": "stack", "request": request_id, "reply": reply}:
                 self._lease_keeper.add_stack_reply(request_id, reply)
             case {"do": "idle"}:
-                child.is_idle = True
+                child.is_idle = not child.may_have_missed_jobs
             case {"do": "usage", "counts": counts}:
                 child.usage = ThreadUsage(*counts)
             case {"do": "tasks", "names": names}:

@@ -1,0 +1,33 @@
+"""Tasks whose loops release their jobs. Only worker processes may run them."""
+
+import os
+
+from django_leasequeue import clock, task
+from django_leasequeue.steps.run import loops
+from tests.support.helpers import eventually
+from tests.support.tasks.worker_tasks import _announce_and_wait, _append_line
+
+SETTINGS = {"TASK_MODULES": [__name__]}
+
+
+@task(takes_context=True, priority=1)
+def move(context, path, wait_for_reason=True):
+    """Announce two items. In the first, wait until the process should be vacated."""
+    loops.MIN_SECONDS_BEFORE_RELEASE = 0
+    for item in context.each("items", ["a", "b"]):
+        _announce_and_wait(path, item)
+        if item == "a" and wait_for_reason:
+            eventually(context.get_release_reason)
+
+
+@task(takes_context=True, timeout=3600)
+def approach_time_limit(context, path):
+    """Announce three items, each of which seems to use up most of the time limit."""
+    for item in context.each("items", ["a", "b", "c"]):
+        _append_line(path, f"{os.getpid()} {item}")
+        context.limit.deadline = clock.now() + 30
+
+
+@task
+def do_nothing():
+    pass
