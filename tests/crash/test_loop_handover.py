@@ -35,17 +35,19 @@ def test_loop_moves_after_max_jobs(worker, announcement):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not can_measure_memory(), reason="Needs /proc")
-@pytest.mark.parametrize("end", ["--drain", "--stop-after=1"])
-def test_first_job_of_process_moves_after_max_memory(worker, announcement, end):
+def test_first_job_of_process_moves_after_max_memory(worker, announcement):
     job = tasks.move.dispatch(announcement.path).job
-    process = worker(end, "--max-memory=1")
+    process = worker("--drain", "--max-memory=1")
     assert finish(process, job, announcement) == (2, ["process_replaced"])
 
 
-def test_drain_finishes_loop_that_left_process_for_suspects(worker, announcement):
+@pytest.mark.parametrize(
+    "end", ["--drain", pytest.param("--stop-after=1", marks=pytest.mark.slow)]
+)
+def test_worker_finishes_loop_that_left_isolation(worker, announcement, end):
     job = tasks.move.dispatch(announcement.path).job
     Job.objects.update(suspect=1, recoveries=1)
-    assert finish(worker("--drain"), job, announcement) == (2, ["isolation"])
+    assert finish(worker(end), job, announcement) == (2, ["isolation"])
 
 
 @pytest.mark.slow

@@ -368,6 +368,7 @@ def test_cancel_withdraws_waiting_rerun(running):
     assert (row(running)["status"], row(running)["rerun"]) == ("cancelled", False)
 
 
+@pytest.mark.django_db(transaction=True)
 def test_rerun_survives_removal_of_job_during_dispatch(running):
     record_step(running)
     end_with_release_by_loop(running)
@@ -382,6 +383,7 @@ def test_rerun_survives_removal_of_job_during_dispatch(running):
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
 @pytest.mark.parametrize("option", ["rerun", "replace"])
+@pytest.mark.django_db(transaction=True)
 def test_duplicate_sees_steps_newer_than_its_snapshot(running, option):
     with (
         caller() as worker,

@@ -2,7 +2,7 @@
 
 import os
 
-from django_leasequeue import clock, task
+from django_leasequeue import task
 from django_leasequeue.steps.run import loops
 from tests.support.helpers import eventually
 from tests.support.tasks.worker_tasks import _announce_and_wait, _append_line
@@ -22,10 +22,10 @@ def move(context, path, wait_for_reason=True):
 
 @task(takes_context=True, timeout=3600)
 def approach_time_limit(context, path):
-    """Announce three items, each of which seems to use up most of the time limit."""
+    """Announce three items, after each of which the time limit counts as near."""
+    loops._TIMEOUT_MARGIN = 1
     for item in context.each("items", ["a", "b", "c"]):
         _append_line(path, f"{os.getpid()} {item}")
-        context.limit.deadline = clock.now() + 30
 
 
 @task
