@@ -47,8 +47,7 @@ class InlineContext(JobContext):
             self._shutdown.set()
         elif fault.kind == faults.CRASH:
             self.has_crashed = True
-            # A dead worker can't store the positions of its loops.
-            self._step_runner.has_crashed = True
+            self._step_runner.crash = faults.SimulatedCrash
             if raise_on_crash:
                 raise faults.SimulatedCrash
         else:

@@ -50,6 +50,15 @@ def test_dispatch_works_as_a_step(method, admin_client):
     )
 
 
+def test_coroutine_can_read_the_dispatched_job_in_a_later_run():
+    async def fulfil(context):
+        job, _ = await context.astep("receipt", tasks.sleep.adispatch, 0)
+        await context.asleep("pause", 60)
+        return job.args
+
+    assert finish(fulfil) == [0]
+
+
 def test_dispatch_is_not_repeated_after_its_job_was_removed():
     def fulfil(context):
         job, _ = context.step("receipt", tasks.sleep.dispatch, 0)

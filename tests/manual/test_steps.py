@@ -1,6 +1,6 @@
 """Run the examples in docs/steps.md."""
 
-from django_leasequeue.testing import run_jobs
+from django_leasequeue.testing import run_jobs, simulate_crash
 
 
 def test_retry_resumes_at_the_failed_step(manual):
@@ -21,6 +21,19 @@ def test_a_manual_retry_charges_with_the_same_key(manual):
     first, second = page.shop.payments.charge.call_args_list
     assert first == second
     assert page.shop.shipping.create_label.call_count == 2
+
+
+def test_atomic_steps_raise_each_price_once(manual):
+    page = manual("steps.md")
+    page.run()
+    prices = page.shop.tasks.Product.objects.order_by("pk").values_list(
+        "price", flat=True
+    )
+    expected = [price + 1 for price in prices]
+    page.shop.tasks.raise_prices.dispatch()
+    with simulate_crash(after="products"):
+        run_jobs()
+    assert list(prices.all()) == expected
 
 
 def test_concurrent_async_steps(manual):

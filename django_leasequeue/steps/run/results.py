@@ -15,9 +15,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
+from django_leasequeue.managers import Dispatch
 from django_leasequeue.steps.records import record_step
 from django_leasequeue.steps.run import objects
-from django_leasequeue.steps.run.generators import WaitGenerator
+from django_leasequeue.steps.run.generators import (
+    WaitGenerator,
+    call_sync,
+    is_in_event_loop,
+)
 from django_leasequeue.tasks import serialization
 
 if TYPE_CHECKING:
@@ -78,11 +83,29 @@ class StepResults:
         if "object" not in (record.details or {}):
             return (yield from self._steps.journal.read_result(record))
         description = record.details["object"]
-        return objects.rebuild(description, partial(self._refuse_missing, name))
+        value = objects.rebuild(description, partial(self._refuse_missing, name))
+        if is_in_event_loop():
+            yield from call_sync(_load_dispatched_jobs, value)
+        return value
 
     def _refuse_missing(self, name: str, class_name: str) -> NoReturn:
         why = f"it returned a {class_name} in an earlier run, which was not stored. {_ADVICE}"
         raise self._steps.refuse(name, why)
+
+
+def _load_dispatched_jobs(value: Any) -> None:
+    """Load the deferred fields of a step's jobs, which a coroutine can't do on first use."""
+    results = value if type(value) in (list, tuple) else [value]
+    jobs = [result.job for result in results if type(result) is Dispatch]
+    for database in {job._state.db for job in jobs}:
+        rows = (
+            type(jobs[0])
+            ._base_manager.using(database)
+            .in_bulk({job.pk for job in jobs})
+        )
+        for job in jobs:
+            if (row := rows.get(job.pk)) and row.nonce == job.nonce:
+                vars(job).update(vars(row) | vars(job))
 
 
 def serialize_result(name: str, value: Any) -> SerializedResult:

@@ -75,8 +75,8 @@ class StepRunner:
         self.errors = CaughtErrors(self)
         #: The loops that the run has begun and not ended, or whose state has changed since.
         self.loops: dict[str, ResumableLoop] = {}
-        #: Whether a simulated crash keeps the end of the run from storing anything.
-        self.has_crashed = False
+        #: The exception of a simulated crash, after which the run must not store anything.
+        self.crash: type[BaseException] | None = None
         self._running = RunningSteps(job)
         self._worker_pid = os.getpid()
         self._lock = threading.Lock()
@@ -278,6 +278,8 @@ class StepRunner:
 
     def check_not_suspended(self) -> None:
         """Raise the exception of fail() or suspend() again, if the task has caught it."""
+        if self.crash is not None:
+            raise self.crash
         if self.context.step_error is not None:
             raise self.fail(self.context.step_error)
         if self.context.suspension is not None:
@@ -354,7 +356,7 @@ class StepRunner:
         await run_generator_async(self._try_to_save())
 
     def _save(self) -> WaitGenerator:
-        if self.has_crashed:
+        if self.crash is not None:
             return
         for loop in tuple(self.loops.values()):
             yield from loop.save()

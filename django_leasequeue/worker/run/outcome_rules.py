@@ -94,6 +94,7 @@ _CONTROL_FLOW_EXCEPTIONS = (
     Discard,
     UnsupportedResult,
     SignalTimeout,
+    StepRefused,
     Snooze,
     Retry,
 )
