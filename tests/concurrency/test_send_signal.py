@@ -1,17 +1,17 @@
 """Races between the sender of a signal and the run that waits for it."""
 
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 from django.db import OperationalError, connection
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
+from django_leasequeue.steps.lookups import get_repeated_wait_name
 from django_leasequeue.steps.open_steps import advance_wait
 from tests.support.callers import caller
 from tests.support.helpers import run_together
@@ -121,13 +121,11 @@ def test_one_of_several_senders_wins(job):
     assert outcomes() == ["succeeded"] and job.wait() == sent.index(True)
 
 
-def test_signal_at_the_timeout_is_either_received_or_refused(job):
+def test_signal_at_the_timeout_reaches_either_this_wait_or_the_next(job):
     [claimed] = claim()
 
     def send():
-        with suppress(SignalRefused):
-            return job.signal("approval")
-        return False
+        return job.signal("approval")
 
     def prepare():
         Step.objects.all().delete()
@@ -141,6 +139,11 @@ def test_signal_at_the_timeout_is_either_received_or_refused(job):
         for count in range(10):
             (was_sent, step), schedule = run_in_turns([sender, run], prepare(), [count])
             step = step or wait(claimed)  # A run tries again if the row was locked.
-            assert was_sent is (step.signalled_at is not None), schedule
-            seen.add(was_sent)
+            assert was_sent
+            seen.add(step.signalled_at is None)
+            name = get_repeated_wait_name("approval", timeouts=1)
+            second = advance_wait(
+                Job.objects.all(), claimed, StepKind.SIGNAL, name, timedelta(1)
+            )
+            assert [step.signalled_at, second.signalled_at].count(None) == 1, schedule
     assert seen == {True, False}

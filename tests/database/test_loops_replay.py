@@ -163,6 +163,22 @@ def test_deleted_row_is_skipped_with_a_warning(caplog):
     assert not Effect.objects.exists() and "row that was deleted" in caplog.text
 
 
+@pytest.mark.parametrize("in_step", [False, True])
+def test_run_that_loses_a_total_warns(in_step, caplog):
+    def add_up(context):
+        total, numbers, unchanged = 0, [], 0
+        for n in context.each("numbers", [1, 2]):
+            total += n + unchanged
+            numbers.append(n)
+
+    def report(context):
+        context.step("total", add_up, context) if in_step else add_up(context)
+        context.sleep("pause", 60)
+
+    finish(report)
+    assert ("these variables: numbers, total. Keep" in caplog.text) is not in_step
+
+
 def test_chunk_has_the_same_rows_after_a_sleep():
     service = Service()
 

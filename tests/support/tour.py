@@ -4,6 +4,7 @@ Tests run it with execute wrappers, unusual connection options and third-party a
 installed.
 """
 
+import contextlib
 import io
 from uuid import uuid4
 
@@ -32,7 +33,9 @@ def double(number):
 @task(takes_context=True)
 def double_in_a_step(context, number):
     context.progress("50%")
-    return context.step("double", lambda: 2 * number)
+    with contextlib.suppress(ValueError):
+        context.step("parse", int, "50%")
+    return context.step("double", context.atomic_step, "inner", lambda: 2 * number)
 
 
 @task(takes_context=True)

@@ -8,7 +8,8 @@ unclear, the loop assumes an exception, and so never gives up its remaining item
 import dis
 import sys
 from collections.abc import Coroutine
-from types import CodeType
+from decimal import Decimal
+from types import CodeType, FrameType
 from typing import Any, Self
 
 from django_leasequeue.steps.run.generators import (
@@ -20,6 +21,7 @@ from django_leasequeue.steps.run.loops import LoopGenerator, NextValue, Resumabl
 
 # The instructions with which `break` and `return` drop an iterator. POP_ITER is from Python 3.14.
 _BREAK_INSTRUCTIONS = {"POP_TOP", "POP_ITER"}
+_TOTAL_TYPES = (int, float, Decimal, list, dict, set)
 
 
 class _BaseIterator:
@@ -28,6 +30,18 @@ class _BaseIterator:
 
     def __init__(self, loop: ResumableLoop) -> None:
         self._loop, self._generator = loop, loop.iterate()
+        # The caller's variables that were zero or empty before the first item, and still are.
+        self._empty_variables: set[str] = set()
+
+    def _note_caller(self, frame: FrameType) -> None:
+        """Remember the code that iterates, and notice the variables in which it keeps totals."""
+        if self._caller is None:
+            self._empty_variables = _get_empty_variables(frame)
+        elif self._empty_variables and frame.f_code is self._caller:
+            totals = self._empty_variables - _get_empty_variables(frame)
+            self._empty_variables -= totals
+            self._loop.note_totals(totals)
+        self._caller = frame.f_code
 
     def __del__(self) -> None:
         frame = sys._getframe().f_back
@@ -50,7 +64,7 @@ class LoopIterator(_BaseIterator):
         return self
 
     def __next__(self) -> Any:
-        self._caller = sys._getframe(1).f_code
+        self._note_caller(sys._getframe(1))
         if (
             found := run_generator_blocking(_advance(self._loop, self._generator))
         ) is None:
@@ -65,7 +79,7 @@ class AsyncLoopIterator(_BaseIterator):
         return self
 
     def __anext__(self) -> Coroutine[Any, Any, Any]:
-        self._caller = sys._getframe(1).f_code
+        self._note_caller(sys._getframe(1))
         return self._get_next()
 
     async def _get_next(self) -> Any:
@@ -78,6 +92,15 @@ class AsyncLoopIterator(_BaseIterator):
     async def aclose(self) -> None:
         """Async version of close()."""
         self.close()
+
+
+def _get_empty_variables(frame: FrameType) -> set[str]:
+    own_names = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
+    return {
+        name
+        for name, value in frame.f_locals.items()
+        if name in own_names and issubclass(type(value), _TOTAL_TYPES) and not value
+    }
 
 
 def _advance(loop: ResumableLoop, generator: LoopGenerator) -> WaitGenerator:

@@ -292,6 +292,11 @@ class ResumableLoop:
         self._position = self._position._replace(done=done, total=total, key=key)
         self._chunk_keys = []
 
+    def note_totals(self, variables: set[str]) -> None:
+        """Note variables that a finished item has changed, and whose values a later run lacks."""
+        if variables:
+            self.steps.totals.setdefault(self._stored_name, set()).update(variables)
+
     # Releasing the job between two items
 
     def _note_advance(self) -> None:

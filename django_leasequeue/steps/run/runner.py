@@ -34,6 +34,7 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
 from django_leasequeue.steps.lookups import get_stored_name
+from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.steps.run.atomic import call_and_record_atomically
 from django_leasequeue.steps.run.errors import CaughtErrors
 from django_leasequeue.steps.run.generators import (
@@ -75,6 +76,8 @@ class StepRunner:
         self.errors = CaughtErrors(self)
         #: The loops that the run has begun and not ended, or whose state has changed since.
         self.loops: dict[str, ResumableLoop] = {}
+        #: For each loop, the variables in which the task seems to keep totals.
+        self.totals: dict[str, set[str]] = {}
         #: The exception of a simulated crash, after which the run must not store anything.
         self.crash: type[BaseException] | None = None
         self._running = RunningSteps(job)
@@ -233,6 +236,7 @@ class StepRunner:
         """Stop tracking the loops that the task has left inside a finished step or item."""
         for name in scope.names:
             self.loops.pop(name, None)
+            self.totals.pop(name, None)
 
     def synchronize(self) -> WaitGenerator:
         """Record the errors and loops that the task has moved past, and load the journal."""
@@ -330,6 +334,18 @@ class StepRunner:
     def handle_task_error(self, error: BaseException) -> BaseException:
         """Prepare the job's next run, and return the exception that decides this run's outcome."""
         context = self.context
+        for loop, variables in tuple(self.totals.items()):
+            text = (
+                ": a later run skips the finished items of its loop %r, and so lacks their "
+                "changes to these variables: %s. Keep totals in the database."
+            )
+            log_job_message(
+                logger.warning,
+                self.job,
+                text,
+                remove_kind_prefix(loop),
+                ", ".join(sorted(variables)),
+            )
         if context.suspension is None and context.step_error is None:
             self.errors.note_task_failure(error)
             if self.context.suspension is not None:
