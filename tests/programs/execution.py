@@ -14,17 +14,17 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_leasequeue import task
-from django_leasequeue.backoff import Fixed
 from django_leasequeue.exceptions import SignalTimeout
+from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import (
     moving_clock,
-    run_jobs,
     simulate_crash,
     simulate_shutdown,
 )
 from django_leasequeue.testing.faults import SimulatedCrash
+from django_leasequeue.testing.run_jobs import InlineWorker
 from tests.models import Effect
 from tests.programs import errors
 from tests.programs.shop import (
@@ -189,29 +189,33 @@ def run_straight(source):
 def run_in_queue(source, fault):
     shop = QueueShop(fault)
     attempts = 1 if fault.kind == "resume" else MAX_RUNS
-    decorate = task(takes_context=True, max_attempts=attempts, backoff=Fixed(60))
+    decorate = task(takes_context=True, max_attempts=attempts)
     with load(source, shop) as namespace, moving_clock() as clock:
         job = shop.job = decorate(namespace["run"]).dispatch().job
+        # Unlike run_jobs(), this spends no queries on looking for other jobs.
+        worker = InlineWorker("default", QueueSelection.parse("*", ""))
         for _ in range(MAX_RUNS):
             outages = shop.outages
-            runs = run_jobs(exclude=MAIL_QUEUE, raises=False, limit=MAX_RUNS)
-            job = runs[-1].job if runs else job
-            word = runs[-1].word if runs else None
-            has_outage = shop.outages > outages
-            if word == "failed" and fault.kind == "resume" and has_outage:
-                job.resume(keep_steps=True)
-            elif word == "to be retried" and has_outage:
-                Job.objects.filter(pk=job.pk).run_now()
-            elif word not in ("snoozed", None):
-                break
-            elif shop.answers:
-                job.signal(*shop.answers.popitem())
-            else:
+            worker.run(worker.claim(job.pk))
+            *_, word, job = worker.runs[-1]
+            if word == "snoozed":
                 _wait_until_due(job, shop, clock)
+            elif word in ("given back", "crashed"):
+                continue
+            elif word == "succeeded" or shop.outages == outages:
+                break
+            elif word == "failed":
+                if fault.kind != "resume":
+                    break
+                job.resume(keep_steps=True)
         return Report(shop, read_committed(), job.result, job)
 
 
 def _wait_until_due(job, shop, clock):
-    seconds = (job.run_at - timezone.now() - clock.ahead).total_seconds()
-    clock.move(max(seconds, 0) + 1)
+    """Send the outstanding signals, and move the clock unless one of them wakes the job."""
+    while shop.answers:
+        job.signal(*shop.answers.popitem())
+        job.refresh_from_db(fields=["run_at"])
+    seconds = max((job.run_at - timezone.now() - clock.ahead).total_seconds(), 0)
+    clock.move(seconds + 1)
     shop.day += round(seconds / DAY)
