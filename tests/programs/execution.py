@@ -79,6 +79,10 @@ class QueueShop(Shop):
         super().__init__()
         self.fault = fault
         self.outages = 0
+        # The failed call that no other work or pause has followed yet. If an outage between
+        # steps ends the attempt there, the queue may make that call again.
+        self.undecided = None
+        self.repeatable = set()
 
     def enter(self, context):
         self.context = context
@@ -96,6 +100,7 @@ class QueueShop(Shop):
             label, "retry", "resume"
         ):
             self.outages += 1
+            self.repeatable.add(self.undecided)
             raise Outage(label)
 
     def after_work(self, label):
@@ -107,6 +112,17 @@ class QueueShop(Shop):
             )
             with simulate(after="work"):
                 self.context.inject_fault("work", raise_on_crash=True)
+
+    def work(self, *args, **kwargs):
+        self.undecided = None
+        return super().work(*args, **kwargs)
+
+    def note(self, work, error):
+        self.undecided = work.label if error else None
+        if work.label in self.repeatable:
+            self.repeatable.remove(work.label)
+        else:
+            super().note(work, error)
 
     def look_up(self, label):
         self.before_work(label)
@@ -195,24 +211,25 @@ def run_in_queue(source, fault):
         # Unlike run_jobs(), this spends no queries on looking for other jobs.
         worker = InlineWorker("default", QueueSelection.parse("*", ""))
         for _ in range(MAX_RUNS):
-            outages = shop.outages
             worker.run(worker.claim(job.pk))
             *_, word, job = worker.runs[-1]
             if word == "snoozed":
                 _wait_until_due(job, shop, clock)
             elif word in ("given back", "crashed"):
                 continue
-            elif word == "succeeded" or shop.outages == outages:
+            elif word == "succeeded" or not shop.outages or (word == "failed" and attempts > 1):
                 break
-            elif word == "failed":
-                if fault.kind != "resume":
-                    break
-                job.resume(keep_steps=True)
+            else:
+                # Each outage may end one attempt.
+                shop.outages -= 1
+                if word == "failed":
+                    job.resume(keep_steps=True)
         return Report(shop, read_committed(), job.result, job)
 
 
 def _wait_until_due(job, shop, clock):
     """Send the outstanding signals, and move the clock unless one of them wakes the job."""
+    shop.undecided = None
     while shop.answers:
         job.signal(*shop.answers.popitem())
         job.refresh_from_db(fields=["run_at"])

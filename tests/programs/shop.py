@@ -89,10 +89,13 @@ class Shop:
     async def alook_up(self, label):
         """Async version of look_up()."""
 
+    def note(self, work, error):
+        self.log.append(work)
+
     def work(self, label, *values, error=None, action=None):
         """Log a side effect, and then raise `error` or return a number."""
         self.before_work(label)
-        self.log.append(Work(label, repr(values), self.day))
+        self.note(Work(label, repr(values), self.day), error)
         result = action() if action else crc32(label.encode()) % 97
         self.after_work(label)
         if error:

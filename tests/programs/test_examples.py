@@ -27,6 +27,28 @@ EXAMPLES = {
             for row in context.each("rows", shop.rows(2)):
                 context.step(f"add:{row.pk}", shop.add_row, f"add:{row.pk}", 2)
     """,
+    "failure or crash before a step in a finally block": """
+        def program(context, shop):
+            try:
+                context.step("work", shop.work, "work")
+            finally:
+                context.step("cleanup", shop.work, "cleanup")
+    """,
+    "dispatched job in an async task": """
+        async def program(context, shop):
+            job, _ = await context.astep("mail", shop.mail, "mail")
+            await context.asleep("nap", DAY)
+            return job.args
+    """,
+    "library error between a replayed error and its fallback": """
+        def program(context, shop):
+            try:
+                context.step("charge", shop.work, "charge", error="Declined")
+            except Declined:
+                shop.look_up("read")
+                context.step("invoice", shop.work, "invoice")
+            context.sleep("nap", DAY)
+    """,
 }
 examples = pytest.mark.parametrize(
     "source",
