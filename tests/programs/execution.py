@@ -217,7 +217,11 @@ def run_in_queue(source, fault):
                 _wait_until_due(job, shop, clock)
             elif word in ("given back", "crashed"):
                 continue
-            elif word == "succeeded" or not shop.outages or (word == "failed" and attempts > 1):
+            elif (
+                word == "succeeded"
+                or not shop.outages
+                or (word == "failed" and attempts > 1)
+            ):
                 break
             else:
                 # Each outage may end one attempt.

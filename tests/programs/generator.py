@@ -274,7 +274,9 @@ class Generator:
                 choices.append(("close", str(group), f"pk__gt={item}.pk"))
             if self.chance(0.7):
                 inner = scope.add(items=(key,))
-                changes = [self.step("change", inner, *self.pick(*choices))]
+                change, method = self.pick(*choices), self.pick("step", "atomic_step")
+                word = "mark" if own in change and method == "step" else "change"
+                changes = [self.step(word, inner, *change, method=method)]
         arguments = ", ".join(
             [self.name("loop", scope, may_share=True), items, *options]
         )

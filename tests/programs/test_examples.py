@@ -19,7 +19,7 @@ EXAMPLES = {
     "row that stops matching before its item ends": """
         def program(context, shop):
             for row in context.each("rows", shop.rows(1)):
-                context.step(f"close:{row.pk}", shop.close, f"close:{row.pk}", 1, pk=row.pk)
+                context.step(f"mark:{row.pk}", shop.close, f"mark:{row.pk}", 1, pk=row.pk)
                 context.atomic_step(f"book:{row.pk}", shop.book, f"book:{row.pk}")
     """,
     "row that is added between two keys": """
