@@ -68,9 +68,9 @@ def filter_current_step(
     return get_step_queryset(rows).filter(is_current, job_id=job_id, name=stored_name)
 
 
-def needs_locking_read(rows: QuerySet[Job]) -> bool:
+def needs_locking_read(using: str) -> bool:
     """Return whether this transaction sees the latest steps only with FOR UPDATE."""
-    connection = connections[rows.db]
+    connection = connections[using]
     can_bypass_snapshot = db.locking_read_bypasses_snapshot(connection)
     return can_bypass_snapshot and not db.reads_see_latest_commits(connection)
 
@@ -86,7 +86,7 @@ def find_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> dict[int,
     steps = get_step_queryset(rows).filter(
         job_id__in=ids, round=F("job__round"), attempt__gt=0
     )
-    if needs_locking_read(rows):
+    if needs_locking_read(rows.db):
         locked = db.force_index(steps.select_for_update(), "leasequeue_step_name")
         found = set(locked.annotate(is_open=OPEN_WAIT).values_list("job_id", "is_open"))
         return {pk: (pk, True) in found for pk, _ in found}

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.db import connections
 from django.db.models import QuerySet, TextField, Value
 
 from django_leasequeue import db
@@ -32,6 +31,7 @@ from django_leasequeue.steps.lookups import (
     filter_current_step,
     get_step_queryset,
     get_stored_name,
+    needs_locking_read,
 )
 from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.tasks import serialization
@@ -131,9 +131,7 @@ def _read_past_snapshot(steps: QuerySet[Step]) -> list[Step]:
 
     On PostgreSQL, such a step has already made the lock on the job's row fail.
     """
-    connection = connections[steps.db]
-    can_bypass_snapshot = db.locking_read_bypasses_snapshot(connection)
-    if can_bypass_snapshot and not db.reads_see_latest_commits(connection):
+    if needs_locking_read(steps.db):
         steps = db.force_index(steps.select_for_update(), "leasequeue_step_name")
     return list(steps.defer("result", "details"))
 
