@@ -53,6 +53,28 @@ def test_handled_error_stays_decided(then, in_handler):
     assert event.data["name"] == "charge"
 
 
+@pytest.mark.parametrize("is_own", [True, False])
+def test_failure_during_a_replay_reopens_nothing(is_own):
+    service = Service(charge=[KeyError()], lookup=[OSError()])
+
+    def collect(context):
+        for name in context.each("entries", [*"ab"]):
+            if name not in service.calls:
+                context.step(name, service, name)
+                break
+        with contextlib.suppress(KeyError):
+            context.step("charge", service, "charge")
+        if context.fence[1] == 2:
+            if is_own:
+                raise Retry
+            service("lookup")
+        context.step("invoice", int)
+        context.sleep("term", 60)
+
+    finish(collect, max_attempts=2)
+    assert [call for call in service.calls if call != "lookup"] == ["a", "charge"]
+
+
 def test_failure_names_a_step_that_the_retry_does_not_call():
     service = Service(charge=[KeyError()])
 

@@ -54,6 +54,8 @@ class CaughtError:
     has_fallback: bool = False
     #: Whether a later call of the step, or a step that encloses it, has succeeded.
     is_final: bool = False
+    #: The record of an error that is replayed.
+    record: Record | None = None
 
 
 class CaughtErrors:
@@ -193,6 +195,7 @@ class CaughtErrors:
                 continue
             journal.skip(name)
             caught = self._add(record.name, name)
+            caught.record = record
             if (seconds := record.details.get("cancelled_after")) is not None:
                 # Only the task can cancel the step in a way that the task recognizes.
                 yield from self._steps.queries.sleep(
@@ -237,11 +240,10 @@ class CaughtErrors:
         The next run calls the step again, unless other steps have followed from its error.
         """
         steps, step = self._steps, record.details["step"]
-        records = steps.journal.records
-        if step not in records and (
-            not steps.results.is_first
-            or any(r.kind is None and r.pk > record.pk for r in records.values())
-        ):
+        is_followed = (
+            not steps.results.is_first or steps.journal.last_step.pk > record.pk
+        )
+        if is_followed and step not in steps.journal.records:
             steps.refuse(
                 step,
                 f"the task needs {missing} of the error that the step raised in an earlier "
@@ -303,6 +305,10 @@ class CaughtErrors:
 
     def _is_long_past(self, caught: CaughtError) -> bool:
         """Return whether the task has both run other steps and paused since the error."""
+        journal, record = self._steps.journal, caught.record
+        # The run may have failed before it got as far as the earlier runs.
+        if record and record.pk < min(journal.last_step.pk, journal.last_pause.pk):
+            return True
         return caught.is_followed and self.pauses > caught.pauses
 
     def _is_unhandled(self, caught: CaughtError, is_own_failure: bool) -> bool:
@@ -313,7 +319,12 @@ class CaughtErrors:
             # A task that collects the errors of a loop raises after the loop.
             has_ended = all(item.loop.has_ended for item in done_items)
             return has_ended and not self._is_long_past(caught)
-        return not (caught.is_followed or done_items or self.pauses > caught.pauses)
+        return not (
+            caught.record
+            or caught.is_followed
+            or done_items
+            or self.pauses > caught.pauses
+        )
 
     def _reopen(self, caught: CaughtError) -> None:
         self._unsaved[caught.record_name] = None

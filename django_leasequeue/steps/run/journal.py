@@ -50,6 +50,8 @@ class Journal:
         #: How many of each signal's timeouts this run has passed.
         self.passed_timeouts = Counter[str]()
         self.begun_items: dict[str, BegunItem] = {}
+        #: The newest record of a step or signal, and that of a sleep or signal.
+        self.last_step = self.last_pause = Record(0, "")
         self._scopes_with_waits: set[str] = set()
         # The steps and loops that this run has skipped, each with the numbers of the items
         # that it enters nevertheless.
@@ -94,6 +96,9 @@ class Journal:
                 self.timeouts[signal][timeouts[signal]] = record
             if record.kind in (StepKind.SLEEP, StepKind.SIGNAL):
                 self._scopes_with_waits.update(record.place)
+                self.last_pause = record
+            if record.kind in (None, StepKind.SIGNAL):
+                self.last_step = record
             for loop in get_item_numbers(record.place):
                 has_steps = record.kind in (None, StepKind.ERROR)
                 item = BegunItem._make([*record.place[loop], has_steps])

@@ -43,8 +43,8 @@ from django_leasequeue.worker.log import log_job_message, logger
 DEFAULT_BATCH_SIZE = 100
 # Slow items are stored at this interval, without waiting for the end of their batch.
 SAVE_INTERVAL_SECONDS = 1.0
-# A loop runs at least this long before it moves to another process. With `--max-jobs 1`,
-# each item would otherwise need a new process.
+# A loop runs at least this long before it moves to another process, so that short loops
+# finish where they are, and no item needs a process of its own.
 MIN_SECONDS_BEFORE_RELEASE = 5.0
 # A loop releases its job while this fraction of its time remains, plus that for a slow item.
 _TIMEOUT_MARGIN = 0.1
@@ -109,7 +109,7 @@ class ResumableLoop:
         self._page, self._chunk_keys = 0, list[str | None]()
         # The run's number of pauses when the task left the loop with `break`.
         self._pauses_at_break: int | None = None
-        self._is_break_new = False
+        self._is_break_new = self._is_break_replayed = False
         # The errors that the body had handled when the task left the loop.
         self._handled_errors: list[CaughtError] = []
         self._saved_state: tuple[Any, ...] | None = None
@@ -129,6 +129,7 @@ class ResumableLoop:
             return
         yield from self._begin()
         for number, keys, reason, _ in revisits:
+            self._is_break_replayed = reason == Reason.BREAK
             yield from self._enter_again(number, keys, must_finish=True)
             if reason == Reason.BREAK:
                 self._pauses_at_break = self.steps.errors.pauses
@@ -388,7 +389,13 @@ class ResumableLoop:
 
     def reopen_break(self) -> None:
         """Let the next run continue the loop, if the task has left it in order to fail."""
-        if self._pauses_at_break == self.steps.errors.pauses:
+        journal, name = self.steps.journal, self._stored_name
+        record, pause = journal.records.get(name), journal.last_pause
+        # The run may have failed before it got back to a sleep after the loop.
+        has_paused = record and record.pk < pause.pk and name not in pause.place
+        if self._pauses_at_break == self.steps.errors.pauses and not (
+            has_paused and self._is_break_replayed
+        ):
             for number, revisit in self._revisits.items():
                 if revisit.reason == Reason.BREAK:
                     self._revisits[number] = revisit._replace(reason=Reason.RETRY.value)
