@@ -1,6 +1,7 @@
 """Compare a job's work with that of a straight run, and shrink a program whose work differs."""
 
 import ast
+import warnings
 from difflib import ndiff
 
 import pytest
@@ -96,10 +97,12 @@ def shrink(source, fault, difference):
 
 
 def _try_candidate(source, fault):
-    try:
-        expected = run_straight(source)
-    except Exception:
-        return None  # The program needs the statement that was removed.
+    # A broken program may leave coroutines that were never awaited.
+    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+        try:
+            expected = run_straight(source)
+        except Exception:
+            return None  # The program needs the statement that was removed.
     return compare(source, fault, expected, run_in_queue(source, fault))
 
 

@@ -34,6 +34,7 @@ class Scope(NamedTuple):
     # The errors that an enclosing block catches.
     caught: tuple = ()
     is_in_loop: bool = False
+    is_in_branch: bool = False
 
     def add(self, **tuples):
         added = {name: getattr(self, name) + more for name, more in tuples.items()}
@@ -81,6 +82,8 @@ class Generator:
         if may_share and items and self.shares_names and self.chance(0.5):
             items.remove(self.pick(*items))
         text = self.variable(word) + "".join(f":{{{item}}}" for item in items)
+        if scope.is_in_branch:
+            text += "@branch"
         return f'f"{text}"' if items else f'"{text}"'
 
     def call(self, method, *arguments, on="context"):
@@ -242,7 +245,7 @@ class Generator:
         error, turn = self.pick(*errors.EXAMPLES), self.variable("turn")
         name, inner = self.name("again", scope), scope.add(items=(turn,))
         fails = f"error={error!r} if {turn} < {self.pick(1, 2, 3)} else None"
-        body, arguments = [], ["shop.work", self.name("charge", inner), fails]
+        body, arguments = [], ["shop.work", self.name("try", inner), fails]
         if self.chance(0.25):
             function, body = self.define(inner.add(caught=(error,)))
             arguments = [function]
@@ -307,7 +310,9 @@ class Generator:
         caught = (self.pick(*errors.EXAMPLES),) if form == "collect" else ()
         lines, calls = [], []
         for _ in range(2):
-            function, definition = self.define(scope._replace(caught=caught))
+            function, definition = self.define(
+                scope._replace(caught=caught, is_in_branch=True)
+            )
             as_step = f"context.astep({self.name('outer', scope)}, {function})"
             lines += definition
             calls.append(self.pick(f"{function}()", as_step))
