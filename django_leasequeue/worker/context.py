@@ -498,8 +498,8 @@ class JobContext(DjangoContext):
         """Iterate over a queryset or sequence, continuing where the job's last run stopped.
 
         A queryset is read in batches, by ascending primary key. The position is stored and
-        reported as progress after each batch. With `chunk_size`, each item is a list of that
-        many rows. Before a shutdown or a timeout, the loop raises JobSuspended between two
+        reported as progress after each batch. With `chunk_size`, each item is a list of up to
+        that many rows. Before a shutdown or a timeout, the loop raises JobSuspended between two
         items, and the job is released. See docs/long_work.md.
 
         Raises TypeError or ValueError for items without a stable order. Can also raise

@@ -2,6 +2,8 @@
 
 import contextlib
 from datetime import date
+from itertools import islice
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -48,6 +50,19 @@ def skip_marked_rows(context):
     context.sleep("pause", 60)
 
 
+def take_a_slice(context):
+    for effect in islice(context.each("rows", UNMARKED), 1):
+        mark(effect)
+    context.sleep("pause", 60)
+
+
+def break_through_a_generator(context):
+    for effect in (row for row in context.each("rows", UNMARKED)):
+        mark(effect)
+        break
+    context.sleep("pause", 60)
+
+
 def return_the_row(context):
     def find():
         for effect in context.each("rows", UNMARKED):
@@ -68,7 +83,15 @@ async def break_in_a_coroutine(context):
 
 
 @pytest.mark.parametrize(
-    "task", [mark_in_the_body, skip_marked_rows, return_the_row, break_in_a_coroutine]
+    "task",
+    [
+        mark_in_the_body,
+        skip_marked_rows,
+        return_the_row,
+        take_a_slice,
+        break_through_a_generator,
+        break_in_a_coroutine,
+    ],
 )
 def test_break_stays_decided(task):
     create_rows("abc")
@@ -196,6 +219,43 @@ def test_chunk_has_the_same_rows_after_a_sleep():
     finish(export)
     assert service.calls == ["ab", "cd", "e"]
     assert Job.objects.get().progress["done"] == 5
+
+
+@pytest.mark.parametrize("chunk_size", [None, 2])
+def test_job_fails_if_a_deleted_row_could_change_its_path(chunk_size):
+    def redeem(context):
+        for item in context.each("rows", UNMARKED, chunk_size=chunk_size):
+            context.step("redeem", (item[0] if chunk_size else item).delete)
+            break
+        context.sleep("pause", 60)
+
+    create_rows("ab")
+    with pytest.raises(JobFailed, match="a row again that was deleted"):
+        finish(redeem)
+
+
+def test_shifted_objects_fail_the_job():
+    def close_days(context):
+        days = [SimpleNamespace(day=context.fence[1] + n) for n in range(3)]
+        list(context.each("days", days))
+
+    with (
+        simulate_shutdown(after="days"),
+        pytest.raises(JobFailed, match="other positions"),
+    ):
+        finish(close_days)
+
+
+@pytest.mark.parametrize(("others", "key"), [([{"valid": True}], "name"), ([], "id")])
+def test_retry_gets_an_item_that_was_corrected(others, key):
+    def send_all(context):
+        for user in context.each(
+            "users", [*others, {key: 7, "valid": context.attempt > 1}]
+        ):
+            assert user["valid"]
+        return context.attempt
+
+    assert finish(send_all, max_attempts=2) == 2
 
 
 def test_shutdown_loses_no_item_of_a_chunk():

@@ -5,11 +5,13 @@ import contextlib
 import json
 import smtplib
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from types import SimpleNamespace
 
 import pytest
 from django.core.exceptions import ValidationError
+from django.db import connection
 
 from django_leasequeue import Retry, Snooze
 from django_leasequeue.exceptions import JobFailed
@@ -22,7 +24,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.mark.parametrize("in_handler", [True, False])
 @pytest.mark.parametrize(
-    "then", ["sleep", "step fails", "library fails", "sleep and raise"]
+    "then", ["sleep", "step fails", "library fails", "builtin fails", "sleep and raise"]
 )
 def test_handled_error_stays_decided(then, in_handler):
     service = Service(charge=[KeyError()], later=[OSError()])
@@ -35,6 +37,8 @@ def test_handled_error_stays_decided(then, in_handler):
             context.step("later", service, "later")
         if then == "library fails":
             service("later")
+        if then == "builtin fails":
+            divmod(1, context.attempt - 1)
         if then == "sleep and raise" and context.attempt == 1:
             raise OSError
         return "invoiced"
@@ -108,7 +112,7 @@ def test_error_that_ends_the_attempt_after_a_cleanup_is_retried(replacement):
 
 
 @pytest.mark.parametrize("uses_each", [False, True])
-@pytest.mark.parametrize("ending", ["names", "count", "first", "group"])
+@pytest.mark.parametrize("ending", ["names", "count", "first", "last", "group"])
 def test_collected_errors_are_retried(ending, uses_each):
     service = Service(a=[KeyError()], c=[KeyError()])
 
@@ -118,13 +122,15 @@ def test_collected_errors_are_retried(ending, uses_each):
             try:
                 context.step(name, service, name)
             except KeyError as error:
-                failures.append(name if ending == "names" else error)
-            if ending != "names" and not uses_each:
+                failures.append(name if ending in ("names", "last") else error)
+                last = error if ending == "last" else None
+            context.step(f"audit:{name}", int)
+            if not uses_each:
                 context.sleep(name, 1)
         if not failures:
             return
-        if ending == "first":
-            raise failures[0]
+        if ending in ("first", "last"):
+            raise last or failures[0]
         raise (
             ExceptionGroup("", failures)
             if ending == "group"
@@ -133,6 +139,40 @@ def test_collected_errors_are_retried(ending, uses_each):
 
     finish(send_all, max_attempts=2)
     assert service.calls == [*"abcdac"]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("uses_map", [False, True])
+def test_one_retry_repeats_all_failed_steps_of_a_thread_pool(uses_map):
+    service = Service(**{name: [OSError()] for name in "abc"})
+
+    def send_all(context):
+        def send(name):
+            with contextlib.closing(connection):
+                context.step(name, service, name)
+
+        with ThreadPoolExecutor(1) as pool:
+            results = (
+                pool.map(send, "abc")
+                if uses_map
+                else [pool.submit(send, n) for n in "abc"]
+            )
+        return list(results) if uses_map else [future.result() for future in results]
+
+    finish(send_all, max_attempts=2)
+    assert service.calls == [*"abcabc"]
+
+
+class Headers(dict):
+    pass
+
+
+def create_http_error():
+    headers = Headers({"Retry-After": "60", "Set-Cookie": "s3cret"})
+    body = {"_content": b"[1]", "content": b"[1]", "text": "[1]", "json": lambda: [1]}
+    error = OSError("too many requests")
+    error.response = SimpleNamespace(status_code=429, headers=headers, **body)
+    return error
 
 
 class KeywordError(Exception):
@@ -163,6 +203,10 @@ class Abort(BaseException):
             lambda e: (e.status.name, e.response.status_code),
         ),
         (Abort, type),
+        (
+            create_http_error,
+            lambda e: (e.response.headers["Retry-After"], e.response.json()),
+        ),
         (lambda: StopIteration(3), lambda e: e.value),
         (
             lambda: FileNotFoundError(2, "gone", "a.txt"),
@@ -278,6 +322,27 @@ def test_failed_loop_or_outer_step_can_be_called_again(in_step, pause):
 
     assert finish(insist) == 2
     assert " ".join(service.calls) == "optional_a a a optional_b b optional_c c c"
+
+
+def test_missing_class_does_not_select_another_except_clause():
+    service = Service(charge=[KeyError()])
+
+    def collect(context):
+        try:
+            context.step("charge", service, "charge")
+        except KeyError:
+            context.step("invoice", service, "invoice")
+        except LookupError:
+            context.step("abort", service, "abort")
+        context.sleep("term", 60)
+
+    with job_of(collect):
+        outcomes()
+        record = Step.objects.get(kind="error")
+        record.details["error"][1][0] = "created_on_first_use.KeyError"
+        record.save()
+        assert outcomes(through=61, raises=False) == ["failed"]
+    assert service.calls == ["charge", "invoice"]
 
 
 def test_items_may_retry_one_step_until_it_succeeds():

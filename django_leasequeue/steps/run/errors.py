@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django_leasequeue import clock
@@ -25,7 +26,7 @@ from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH
 from django_leasequeue.steps.open_steps import replace_records
 from django_leasequeue.steps.records import Record
-from django_leasequeue.steps.run import blame, objects
+from django_leasequeue.steps.run import blame, frames, objects
 from django_leasequeue.steps.run.generators import Mutex, WaitGenerator
 from django_leasequeue.steps.run.places import Item, Scope, get_item_numbers
 
@@ -52,6 +53,8 @@ class CaughtError:
     is_followed: bool = False
     #: Whether the task has done so while handling the error.
     has_fallback: bool = False
+    #: Whether the task has added to a list or dictionary right after the error.
+    is_collected: bool = False
     #: Whether a later call of the step, or a step that encloses it, has succeeded.
     is_final: bool = False
     #: The record of an error that is replayed.
@@ -66,13 +69,15 @@ class CaughtErrors:
         #: The number of sleeps and waits that the run has reached.
         self.pauses = 0
         #: The modules that count as the task's own code.
-        self.task_modules = {blame.get_calling_module()}
+        self.task_modules = set[str]()
         if (task := steps.context.task) is not None:
             self.task_modules.add(task.func.__module__)
         # The errors that this run has raised or replayed, by the name of their record.
         self._raised: dict[str, CaughtError] = {}
         self._raised_by_step: dict[str, list[CaughtError]] = defaultdict(list)
         self._unfollowed: list[CaughtError] = []
+        # The newest error, the frame that got it, and the sizes of that frame's collections.
+        self._latest: tuple[CaughtError, FrameType, dict[int, int]] | None = None
         # The columns of the records to insert, or None for a record to delete.
         self._unsaved: dict[str, dict[str, Any] | None] = {}
         self._mutex = Mutex()
@@ -81,6 +86,11 @@ class CaughtErrors:
 
     def note_step(self, name: str) -> None:
         """Note that the task has reached a step, a loop or a wait for a signal."""
+        self._note_collection()
+        module = frames.get_module(frames.get_calling_frame())
+        # A thread pool or an event loop may call the context directly.
+        if module.partition(".")[0] not in sys.stdlib_module_names:
+            self.task_modules.add(module)
         for caught in self._get(blame.find_causes(sys.exception(), with_context=True)):
             caught.has_fallback = True
         unfollowed, self._unfollowed = self._unfollowed, []
@@ -91,7 +101,17 @@ class CaughtErrors:
 
     def note_pause(self) -> None:
         """Note that the task has reached a sleep or a wait for a signal."""
+        self._note_collection()
         self.pauses += 1
+
+    def _note_collection(self) -> None:
+        latest, self._latest = self._latest, None
+        if latest is not None:
+            caught, frame, before = latest
+            sizes = frames.get_collection_sizes(frame).items()
+            caught.is_collected = any(
+                size > before.get(key, size) for key, size in sizes
+            )
 
     def note_success(self, name: str, scope: Scope | None = None) -> None:
         """Note that a step has a result, so that its errors are never reopened."""
@@ -100,11 +120,6 @@ class CaughtErrors:
             *(scope.errors if scope else ()),
         ):
             caught.is_final = True
-
-    def note_item_done(self, item: Item) -> None:
-        """Note that the task has finished an item of a loop."""
-        for caught in item.errors:
-            caught.has_fallback |= caught.is_followed
 
     def note_failure(self, scope: Scope, error: BaseException) -> None:
         """Note that a step's function has raised an exception."""
@@ -129,7 +144,7 @@ class CaughtErrors:
             elif self._can_record(error):
                 self._record(name, error, {"cancelled_after": clock.now() - started_at})
                 # A function in a thread can't be cancelled, and may have a result.
-                self._steps.journal.expire()
+                self._steps.release_names([name])
             raise
 
     def count_failed_calls(self, name: str) -> int:
@@ -145,7 +160,8 @@ class CaughtErrors:
         self._raised[record_name] = caught
         self._raised_by_step[step].append(caught)
         self._unfollowed.append(caught)
-        self.task_modules.add(blame.get_calling_module())
+        frame = frames.get_calling_frame()
+        self._latest = caught, frame, frames.get_collection_sizes(frame)
         for scope in scopes.get():
             scope.errors.append(caught)
         return caught
@@ -157,6 +173,7 @@ class CaughtErrors:
         return not (
             isinstance(error, blame.INTERRUPTIONS)
             or context.has_ended
+            or self._steps.crash is not None
             or context.limit.was_interrupted
             or context.step_error is not None
             or (context.suspension is not None and not isinstance(error, Exception))
@@ -197,6 +214,11 @@ class CaughtErrors:
             caught = self._add(record.name, name)
             caught.record = record
             if (seconds := record.details.get("cancelled_after")) is not None:
+                deadline = self._steps.context.deadline
+                if deadline is not None and deadline - clock.now() < 3 * seconds:
+                    # The run has no time to wait. Raise the error of asyncio.timeout().
+                    blame.set_record_name(timeout := TimeoutError(), record.name)
+                    return timeout
                 # Only the task can cancel the step in a way that the task recognizes.
                 yield from self._steps.queries.sleep(
                     seconds + CANCELLATION_MARGIN_SECONDS
@@ -208,6 +230,11 @@ class CaughtErrors:
             error = objects.rebuild(record.details["error"], on_missing)
             if type(error) is objects.Placeholder:
                 on_missing("exception")
+            # An `except` clause for a missing class wouldn't match.
+            for missing in (
+                objects.get_missing_classes(error) & frames.get_names_on_stack()
+            ):
+                on_missing(missing)
             blame.set_record_name(error, record.name)
             return error
         return None
@@ -261,7 +288,7 @@ class CaughtErrors:
     def note_task_failure(self, error: BaseException) -> None:
         """Prepare the retry of an attempt whose task has raised an exception."""
         records = self._steps.journal.records
-        if objects.has_unknown_class(error) and (
+        if objects.get_missing_classes(error) and (
             names := blame.find_causes(error) & records.keys()
         ):
             self._abandon_replay(records[names.pop()], "the class")
@@ -291,6 +318,8 @@ class CaughtErrors:
             for collected in map(self._get, blame.find_collections(error)):
                 if is_own or collected & blamed:
                     blamed |= collected
+        if blamed and blame.was_kept_for_later(error, self.task_modules):
+            is_own = True
         kept = []
         for caught in errors:
             if caught in blamed or self._is_unhandled(caught, is_own):
@@ -318,7 +347,7 @@ class CaughtErrors:
         if is_own_failure:
             # A task that collects the errors of a loop raises after the loop.
             has_ended = all(item.loop.has_ended for item in done_items)
-            return has_ended and not self._is_long_past(caught)
+            return has_ended and (caught.is_collected or not self._is_long_past(caught))
         return not (
             caught.record
             or caught.is_followed

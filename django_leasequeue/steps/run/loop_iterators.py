@@ -5,13 +5,13 @@ soon as it is left, and the instruction that is running then shows why. If that 
 unclear, the loop assumes an exception, and so never gives up its remaining items.
 """
 
-import dis
+import inspect
 import sys
 from collections.abc import Coroutine
-from decimal import Decimal
 from types import CodeType, FrameType
 from typing import Any, Self
 
+from django_leasequeue.steps.run import frames
 from django_leasequeue.steps.run.generators import (
     WaitGenerator,
     run_generator_async,
@@ -21,34 +21,36 @@ from django_leasequeue.steps.run.loops import LoopGenerator, NextValue, Resumabl
 
 # The instructions with which `break` and `return` drop an iterator. POP_ITER is from Python 3.14.
 _BREAK_INSTRUCTIONS = {"POP_TOP", "POP_ITER"}
-_TOTAL_TYPES = (int, float, Decimal, list, dict, set)
+# The wrappers that end a loop before its items run out.
+_LIMITING_FUNCTIONS = {"islice", "takewhile", "zip"}
 
 
 class _BaseIterator:
-    # The code that has asked for the current item.
-    _caller: CodeType | None = None
-
     def __init__(self, loop: ResumableLoop) -> None:
         self._loop, self._generator = loop, loop.iterate()
+        # The code that has asked for the current item.
+        self._callers: list[CodeType] = []
         # The caller's variables that were zero or empty before the first item, and still are.
         self._empty_variables: set[str] = set()
 
     def _note_caller(self, frame: FrameType) -> None:
         """Remember the code that iterates, and notice the variables in which it keeps totals."""
-        if self._caller is None:
-            self._empty_variables = _get_empty_variables(frame)
-        elif self._empty_variables and frame.f_code is self._caller:
-            totals = self._empty_variables - _get_empty_variables(frame)
+        consumers = _get_consumers(frame)
+        if not self._callers:
+            self._empty_variables = frames.get_empty_variables(consumers[-1])
+        elif self._empty_variables and consumers[-1].f_code is self._callers[-1]:
+            totals = self._empty_variables - frames.get_empty_variables(consumers[-1])
             self._empty_variables -= totals
             self._loop.note_totals(totals)
-        self._caller = frame.f_code
+        self._callers = [consumer.f_code for consumer in consumers]
 
     def __del__(self) -> None:
-        frame = sys._getframe().f_back
+        consumers = _get_consumers(sys._getframe().f_back)
         self._loop.leave(
-            is_break=frame is not None
-            and frame.f_code is self._caller
-            and dis.opname[frame.f_code.co_code[frame.f_lasti]] in _BREAK_INSTRUCTIONS
+            is_break=any(
+                frame.f_code in self._callers and _is_at_break(frame)
+                for frame in consumers
+            )
         )
 
     def close(self) -> None:
@@ -94,13 +96,19 @@ class AsyncLoopIterator(_BaseIterator):
         self.close()
 
 
-def _get_empty_variables(frame: FrameType) -> set[str]:
-    own_names = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
-    return {
-        name
-        for name, value in frame.f_locals.items()
-        if name in own_names and issubclass(type(value), _TOTAL_TYPES) and not value
-    }
+def _get_consumers(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame, and if it is a generator such as a progress bar, those that iterate it."""
+    if frame is None:
+        return []
+    is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR
+    return [frame, *_get_consumers(frame.f_back if is_generator else None)]
+
+
+def _is_at_break(frame: FrameType) -> bool:
+    instruction = frames.get_instruction(frame.f_code, frame.f_lasti)
+    if instruction == "FOR_ITER":
+        return not _LIMITING_FUNCTIONS.isdisjoint(frame.f_code.co_names)
+    return instruction in _BREAK_INSTRUCTIONS
 
 
 def _advance(loop: ResumableLoop, generator: LoopGenerator) -> WaitGenerator:

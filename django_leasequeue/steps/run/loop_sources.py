@@ -6,6 +6,8 @@ checksum, is enough to ensure that. Otherwise the loop first stores its items, i
 
 import contextlib
 from collections.abc import Sequence
+from dataclasses import fields, is_dataclass
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -55,6 +57,10 @@ class Position(NamedTuple):
 
 # Each item with its value for `Position.key`.
 Batch = list[tuple[str | None, Any]]
+
+
+class ItemsMoved(Exception):
+    """A list has shifted or was reordered since an earlier run, and can't be restored."""
 
 
 class Pages:
@@ -111,14 +117,10 @@ class SequenceSource:
         if isinstance(self._items, range):
             pages.is_complete = True
         elif pages.is_complete:
-            items = list(self._items)
+            stored = {}
             for number in range(pages.count):
-                for index, stored in (yield from pages.read(number)):
-                    if stored != _describe_item(items[index]):
-                        items[index] = objects.rebuild(
-                            stored, objects.raise_attribute_error
-                        )
-            self._items = tuple(items)
+                stored.update((yield from pages.read(number)))
+            self._restore(stored)
         else:
             pages.count, page, size = 0, [], 0
             for index, item in enumerate(self._items):
@@ -129,6 +131,27 @@ class SequenceSource:
                     yield from pages.add(page)
                     page, size = [], 0
             pages.is_complete = True
+
+    def _restore(self, stored: dict[int, objects.Description]) -> None:
+        changes = {
+            index: (old, new)
+            for index, old in stored.items()
+            if (new := _describe_item(self._items[index])) != old
+        }
+        replaced = {repr(old) for old, _ in changes.values()}
+        has_moved = any(repr(new) in replaced for _, new in changes.values())
+        if not has_moved and (
+            len(changes) < len(stored)
+            or all(_has_same_id(*change) for change in changes.values())
+        ):
+            return  # At most, some items were corrected in place.
+        items = list(self._items)
+        for index, (old, _) in changes.items():
+            if old[0] != "checksum":
+                items[index] = objects.rebuild(old, objects.raise_attribute_error)
+            elif has_moved:
+                raise ItemsMoved
+        self._items = tuple(items)
 
     def read_batch(self, position: Position, size: int) -> WaitGenerator:
         yield from ()
@@ -281,12 +304,37 @@ def get_source(items: object, pages: Pages) -> QuerySetSource | SequenceSource:
 
 
 def _describe_item(item: object) -> objects.Description | None:
-    """Return an item as it is stored, or None if the checksum covers it or it can't be stored."""
+    """Return an item as it is stored, or None if the checksum of the whole list covers it."""
     if isinstance(item, str | int | UUID | Model):
         return None
     describer = objects.Describer(conf.max_result_bytes)
     description = describer.describe(item)
-    return description if describer.is_complete else None
+    if describer.is_complete:
+        return description
+    return ["checksum", crc32(ascii(_get_identity(item)).encode())]
+
+
+def _has_same_id(old: object, new: object) -> bool:
+    """Return whether two descriptions are of dictionaries with the same "id"."""
+    match old, new:
+        case ["json", {"id": old_id}], ["json", {"id": new_id}]:
+            return old_id == new_id
+    return False
+
+
+def _get_identity(value: Any, depth: int = 3) -> Any:
+    """Return the primary keys and simple values inside an object."""
+    if isinstance(value, Model):
+        return None if value._state.adding else str(value.pk)
+    if isinstance(value, (str, int, float, PurePath, *typed_json.SCALAR_CLASSES)):
+        return str(value)
+    if is_dataclass(value):
+        value = [getattr(value, field.name, None) for field in fields(value)]
+    elif not isinstance(value, list | tuple):
+        value = (
+            value if isinstance(value, dict) else getattr(value, "__dict__", {})
+        ).values()
+    return [_get_identity(part, depth - 1) for part in value] if depth else None
 
 
 def _get_checksum(items: Sequence[Any]) -> int:

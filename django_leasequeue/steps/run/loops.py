@@ -26,7 +26,6 @@ from django_leasequeue.outcomes import Released
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import get_stored_name
 from django_leasequeue.steps.open_steps import advance_loop
-from django_leasequeue.steps.run import blame
 from django_leasequeue.steps.run.errors import CaughtError
 from django_leasequeue.steps.run.generators import (
     Mutex,
@@ -34,7 +33,13 @@ from django_leasequeue.steps.run.generators import (
     call_sync,
     is_in_event_loop,
 )
-from django_leasequeue.steps.run.loop_sources import Batch, Pages, Position, get_source
+from django_leasequeue.steps.run.loop_sources import (
+    Batch,
+    ItemsMoved,
+    Pages,
+    Position,
+    get_source,
+)
 from django_leasequeue.steps.run.places import Item
 from django_leasequeue.steps.run.runner import StepRunner
 from django_leasequeue.validation import check_integer
@@ -190,21 +195,30 @@ class ResumableLoop:
     def _begin(self) -> WaitGenerator:
         """Make sure that the loop has the same items as in earlier runs."""
         if self._position.source != self._source.description:
-            error = ValueError(
-                f"The loop {self._name!r} got {self._source.description}, but "
-                f"{self._position.source} in an earlier run, so it can't tell which are done. "
-                "Build a list in context.step(), and rename a loop if you change its items."
+            raise self._fail_for_other_items(
+                f"{self._source.description}, but {self._position.source}"
             )
-            raise self.steps.fail(error, permanently=True)
         self.steps.loops[self._stored_name] = self
         self._advanced_at = clock.now()
         while True:
-            yield from self._source.prepare(self._position, self._batch_size)
+            try:
+                yield from self._source.prepare(self._position, self._batch_size)
+            except ItemsMoved:
+                raise self._fail_for_other_items(
+                    "its items at other positions"
+                ) from None
             yield from self.save()
             if self._pages.is_complete:
                 return
             self._note_advance()
             yield from self._before_item()
+
+    def _fail_for_other_items(self, difference: str) -> Exception:
+        error = ValueError(
+            f"The loop {self._name!r} got {difference} in an earlier run, so it can't tell which "
+            "are done. Build a list in context.step(), and rename a loop if you change its items."
+        )
+        return self.steps.fail(error, permanently=True)
 
     def _continue(self) -> LoopGenerator:
         begun = self.steps.journal.begun_items.get(self._stored_name)
@@ -239,6 +253,13 @@ class ResumableLoop:
             return
         rows = yield from call_sync(self._source.read_again, number, keys, must_finish)
         if must_finish and len(rows) < len(keys):
+            # The names of a chunk's steps usually contain its first key.
+            if rows[0][0] != keys[0] if rows else self._is_break_replayed:
+                raise self.steps.refuse(
+                    self._stored_name,
+                    "it has to enter a row again that was deleted. Loop over a list of primary "
+                    "keys that a step returns",
+                )
             text = (
                 ": its loop %r skips the rest of the body for a row that was deleted."
             )
@@ -285,7 +306,6 @@ class ResumableLoop:
         self.steps.check_not_timed_out()
         self.steps.check_is_durable(self._stored_name)
         item.is_open, item.is_done, self._item = False, True, None
-        self.steps.errors.note_item_done(item)
         self.steps.forget_loops(item)
 
     def _move_to(self, done: int, key: str | None) -> None:
@@ -320,8 +340,9 @@ class ResumableLoop:
         if self._longest_seconds is None:
             return None
         if context.deadline is not None:
-            margin = _TIMEOUT_MARGIN * (context.deadline - self._began_at)
-            if now + 1.5 * self._longest_seconds + margin >= context.deadline:
+            available = context.deadline - self._began_at
+            margin = 1.5 * self._longest_seconds + _TIMEOUT_MARGIN * available
+            if context.deadline - now <= min(margin, available / 2):
                 return events.TIMEOUT_NEAR
         if now - self._began_at < MIN_SECONDS_BEFORE_RELEASE:
             return None
@@ -342,7 +363,6 @@ class ResumableLoop:
         if is_break:
             self._pauses_at_break = self.steps.errors.pauses
             self._is_break_new = item.number not in self._revisits
-            self.steps.errors.task_modules.add(blame.get_calling_module())
             self._add_revisit(item, Reason.BREAK)
         elif item.errors and self._get_reason(item.number) is None:
             self._add_revisit(item, Reason.CAUGHT_ERROR)

@@ -7,12 +7,15 @@ part that can't be stored is rebuilt as a Placeholder, which reports any use of 
 
 import contextlib
 import inspect
+import json
+import re
 from collections.abc import Callable
 from enum import Enum
 from types import MemberDescriptorType
 from typing import Any, NoReturn
 
 from django.apps import apps
+from django.utils.datastructures import CaseInsensitiveMapping
 from django.utils.functional import Promise
 
 from django_leasequeue.conf import conf
@@ -35,7 +38,16 @@ _KEPT_ATTRIBUTES = ("id", "code", "reason", "status", "status_code")
 # The columns that are kept of a dispatched job. The others are loaded on first use.
 _JOB_COLUMNS = ("id", "nonce", "queue", "task", "status")
 # What enqueue() of django.tasks and delay() of Celery return. Neither may be installed.
-_TASK_RESULT_CLASSES = {"TaskResult", "AsyncResult"}
+_TASK_RESULT_CLASSES = {"TaskResult", "AsyncResult", "GroupResult"}
+# The classes of HTTP headers in requests, httpx, urllib, urllib3 and aiohttp.
+_HEADER_CLASSES = {
+    "CaseInsensitiveDict",
+    "Headers",
+    "HTTPMessage",
+    "HTTPHeaderDict",
+    "CIMultiDictProxy",
+}
+_SECRET_HEADER_RE = re.compile("auth|cookie|key|secret|token", re.IGNORECASE)
 
 
 class Describer:
@@ -49,11 +61,10 @@ class Describer:
         """Return a description of the value that can be stored as typed JSON."""
         kind = type(value)
         self._remaining_bytes -= len(kind.__name__)
-        if (
-            kind is not Placeholder
-            and len(parents) < MAX_DEPTH
-            and self._remaining_bytes > 0
-        ):
+        if kind is Placeholder:
+            self.is_complete = False
+            return value._description
+        if len(parents) < MAX_DEPTH and self._remaining_bytes > 0:
             # Whatever a foreign object raises, the rest of the value is still worth storing.
             with contextlib.suppress(Exception):
                 return self._describe_by_type(value, parents)
@@ -80,6 +91,22 @@ class Describer:
             columns = {name: getattr(value.job, name) for name in _JOB_COLUMNS}
             columns["status"] = str(columns["status"])
             return ["dispatch", value.job._state.db, columns, value.outcome.value]
+        with contextlib.suppress(TypeError, ValueError):
+            return self._describe_as_json(
+                str(value) if issubclass(kind, Promise) else value
+            )
+        if kind.__name__ in _HEADER_CLASSES:
+            self.is_complete = False
+            return [
+                "headers",
+                describe(
+                    {
+                        str(k): v
+                        for k, v in value.items()
+                        if not _SECRET_HEADER_RE.search(k)
+                    }
+                ),
+            ]
         if kind is dict:
             return ["dict", [describe(part) for pair in value.items() for part in pair]]
         if kind in _COLLECTIONS.values():
@@ -88,31 +115,37 @@ class Describer:
             return ["enum", _get_path(kind), describe(value.value)]
         if kind is bytes:
             return ["bytes", describe(value.hex())]
-        scalar = str(value) if issubclass(kind, Promise) else value
-        try:
-            limit = int(min(self._remaining_bytes, conf.max_result_bytes))
-            text = serialization.dump(
-                scalar, label="value", max_bytes=limit, typed=True
-            )
-        except TypeError:
-            self.is_complete = False
-            kept = {
-                name: _get_plain_attribute(value, name) for name in _KEPT_ATTRIBUTES
-            }
-            parts = {
-                name: describe(part) for name, part in kept.items() if part is not None
-            }
-            return ["missing", kind.__name__, parts]
+        self.is_complete = False
+        kept = _get_kept_attributes(value)
+        return [
+            "missing",
+            kind.__name__,
+            {name: describe(part) for name, part in kept.items()},
+        ]
+
+    def _describe_as_json(self, value: Any) -> Description:
+        limit = int(min(self._remaining_bytes, conf.max_result_bytes))
+        text = serialization.dump(value, label="value", max_bytes=limit, typed=True)
         self._remaining_bytes -= len(text)
         return ["json", serialization.load(text)]
 
 
-def _get_plain_attribute(value: object, name: str) -> int | str | None:
-    """Return an integer or string attribute, without calling a property."""
-    part = inspect.getattr_static(value, name, None)
-    if type(part) is MemberDescriptorType:
-        part = getattr(value, name, None)
-    return part if issubclass(type(part), int | str) else None
+def _get_kept_attributes(value: Any) -> dict[str, Any]:
+    """Return the attributes to store of an object that can't be stored itself."""
+    kept = {}
+    for name in _KEPT_ATTRIBUTES:
+        # Don't call a property, which could query a server.
+        part = inspect.getattr_static(value, name, None)
+        if type(part) is MemberDescriptorType:
+            part = getattr(value, name, None)
+        if issubclass(type(part), int | str):
+            kept[name] = part
+    if "status_code" in kept:
+        kept["headers"] = getattr(value, "headers", None)
+        # requests and httpx set this attribute once they have read the body.
+        if type(getattr(value, "_content", None)) is bytes:
+            kept |= {"text": value.text, "content": value.content}
+    return kept
 
 
 def _get_path(kind: type) -> str:
@@ -137,6 +170,7 @@ def is_dispatch_result(value: object) -> bool:
     results: Any = value if type(value) in (list, tuple) else [value]
     return bool(results) and all(
         type(result) is Dispatch
+        or (type(result) is Placeholder and "id" in vars(result))
         or any(kind.__name__ in _TASK_RESULT_CLASSES for kind in type(result).__mro__)
         for result in results
     )
@@ -168,10 +202,17 @@ def rebuild(
                 return _get_loaded_classes(Enum)[path][-1](build(value))
         case ["parent", index] if index < len(errors):
             return errors[index]
-        case ["exception", classes, message, state]:
-            # The class may need arguments for __new__(), or forbid subclasses.
-            with contextlib.suppress(Exception):
-                return _rebuild_exception(classes, message, state, on_missing, errors)
+        case ["headers", ["json", headers]]:
+            return CaseInsensitiveMapping(headers)
+        case ["exception", paths, message, state]:
+            loaded = _get_loaded_classes(BaseException)
+            for path in paths:
+                with contextlib.suppress(Exception):
+                    return _rebuild_exception(
+                        paths, loaded, message, state, on_missing, errors
+                    )
+                # A class that isn't written in Python may need arguments. Try its bases.
+                loaded.pop(path, None)
         case ["dispatch", database, columns, outcome]:
             model = apps.get_model("leasequeue", "Job")
             names = [
@@ -179,23 +220,21 @@ def rebuild(
             ]
             job = model.from_db(database, names, [columns[name] for name in names])
             return Dispatch(job, DispatchOutcome(outcome))
-        case ["missing", name, parts]:
-            return Placeholder(
-                name, on_missing, {k: build(v) for k, v in parts.items()}
-            )
-    return Placeholder(description[0], on_missing, {})
+        case ["missing", _, _]:
+            return Placeholder(description, on_missing)
+    return Placeholder(["missing", description[0], {}], on_missing)
 
 
 def _rebuild_exception(
     paths: list[str],
+    loaded: dict[str, list[Any]],
     message: str,
     state: dict[str, Description],
     on_missing: OnMissing,
     parents: tuple[BaseException, ...],
 ) -> BaseException:
-    loaded = _get_loaded_classes(BaseException)
     # A class that is defined in a function exists once for each call of the function. If
-    # the class isn't loaded at all, the task can only catch its bases.
+    # the class isn't loaded at all, a substitute gets its bases.
     bases = loaded.get(paths[0]) or [k for path in paths for k in loaded.get(path, ())]
 
     def build(kind: Any, on_missing: OnMissing) -> Any:
@@ -214,7 +253,7 @@ def _rebuild_exception(
                 )
         return error
 
-    if len(bases) == 1:
+    if len(bases) == 1 and paths[0] in loaded:
         with contextlib.suppress(Exception):
             if (
                 str(build(bases[0], raise_attribute_error))[:MAX_MESSAGE_LENGTH]
@@ -222,18 +261,22 @@ def _rebuild_exception(
             ):
                 return build(bases[0], on_missing)
     module, _, name = paths[0].rpartition(".")
+    missing = set() if paths[0] in loaded else set(paths[:-1]) - loaded.keys()
     namespace = {
         "__module__": module,
         "__str__": lambda error: message,
-        # Whether the class stands for one that this process hasn't loaded.
-        _SUBSTITUTE: paths[0] not in loaded,
+        _SUBSTITUTE: {path.rpartition(".")[2] for path in missing},
     }
+    if missing:
+        namespace["__getattr__"] = Placeholder(
+            ["missing", name, {}], on_missing
+        ).__getattr__
     return build(type(name, tuple(bases), namespace), on_missing)
 
 
-def has_unknown_class(error: BaseException) -> bool:
-    """Return whether an exception was rebuilt from the bases of its class only."""
-    return vars(type(error)).get(_SUBSTITUTE, False)
+def get_missing_classes(error: BaseException) -> set[str]:
+    """Return the names of the classes that a rebuilt exception lacks."""
+    return vars(type(error)).get(_SUBSTITUTE, set())
 
 
 def _get_loaded_classes(base: type) -> dict[str, list[Any]]:
@@ -257,11 +300,21 @@ def raise_attribute_error(name: str) -> NoReturn:
 class Placeholder:
     """Stands for an object that wasn't stored, and calls `on_missing` when it is used."""
 
-    def __init__(
-        self, name: str, on_missing: OnMissing, attributes: dict[str, Any]
-    ) -> None:
-        self._name, self._on_missing = name, on_missing
-        vars(self).update(attributes)
+    def __init__(self, description: Description, on_missing: OnMissing) -> None:
+        _, self._name, parts = self._description = description
+        self._on_missing = on_missing
+        vars(self).update(
+            {name: rebuild(part, on_missing) for name, part in parts.items()}
+        )
+
+    def json(self, **options: Any) -> Any:
+        """Parse the body of an HTTP response."""
+        return json.loads(str(self.text), **options)
+
+    def __str__(self) -> str:
+        if self._name in _TASK_RESULT_CLASSES:
+            return str(self.id)
+        self._report_use()
 
     def __repr__(self) -> str:
         return f"<{self._name} that was not stored>"
@@ -275,6 +328,6 @@ class Placeholder:
     def _report_use(self, *args: Any, **kwargs: Any) -> NoReturn:
         self._on_missing(self._name)
 
-    __bool__ = __call__ = __eq__ = __getitem__ = __len__ = __str__ = _report_use
+    __bool__ = __call__ = __eq__ = __getitem__ = __len__ = _report_use
     __float__ = __index__ = __lt__ = __le__ = __gt__ = __ge__ = _report_use
     __hash__ = object.__hash__

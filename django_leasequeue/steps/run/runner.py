@@ -84,6 +84,8 @@ class StepRunner:
         self._worker_pid = os.getpid()
         self._lock = threading.Lock()
         self._used_names: set[str] = set()
+        # The names that may have records which the journal lacks.
+        self._released_names: set[str] = set()
 
     # Steps
 
@@ -214,6 +216,9 @@ class StepRunner:
         with self._lock:
             is_used = name in self._used_names
             self._used_names.add(name)
+            if name in self._released_names:
+                self._released_names.clear()
+                self.journal.expire()
         if is_used:
             raise self.journal.refuse_shared_name(name, "in this run")
         for scope in self.scopes.get():
@@ -228,9 +233,9 @@ class StepRunner:
 
     def release_names(self, names: list[str]) -> None:
         """Let the task repeat code that has failed. The code finds its records, as in a retry."""
-        if names:
+        with self._lock:
             self._used_names.difference_update(names)
-            self.journal.expire()
+            self._released_names.update(names)
 
     def forget_loops(self, scope: Scope) -> None:
         """Stop tracking the loops that the task has left inside a finished step or item."""
