@@ -168,15 +168,6 @@ def get_result_not_stored_reason(events: str | None, round: int) -> str:
     return ""
 
 
-def get_last_retry_time(events: str | None) -> datetime | None:
-    """Return when the job was last manually retried or resumed, or None if no event says so."""
-    retries = [entry for entry in parse_events(events) if entry["kind"] == RETRIED]
-    try:
-        return datetime.fromisoformat(retries[-1]["at"])
-    except (LookupError, TypeError, ValueError):
-        return None
-
-
 def had_stalled_worker(events: str | None) -> bool:
     """Return whether an event shows that the job was released from an unresponsive worker."""
     return any(entry.get("why") == WORKER_STALLED for entry in parse_events(events))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from django.db.models import F, Q, QuerySet
@@ -16,13 +17,17 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
 from django_leasequeue.exceptions import SignalTimeout
-from django_leasequeue.jobs import events
 from django_leasequeue.jobs.batching import sorted_id_batches
-from django_leasequeue.jobs.error_list import WORKERS_LOST_CLASS_PATH, get_last_entry
+from django_leasequeue.jobs.error_list import get_last_entry
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
-from django_leasequeue.steps.lookups import find_jobs_with_steps, get_step_queryset
+from django_leasequeue.steps.lookups import (
+    OPEN_WAIT,
+    find_jobs_with_steps,
+    get_step_queryset,
+)
 from django_leasequeue.steps.reports import remove_kind_prefix
+from django_leasequeue.tasks.tracebacks import get_class_path
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
@@ -55,7 +60,7 @@ def delete_fatal_timeouts(rows: QuerySet[Job], ids: Collection[int]) -> None:
     jobs = db.filter_by_ids(rows, set(timeouts.values_list("job_id", flat=True)))
     fatal = [
         pk
-        for job in jobs.order_by().values_list("pk", "errors", "events")
+        for job in jobs.order_by().values_list("pk", "errors")
         for pk in _find_fatal_timeouts(rows, *job)
     ]
     steps = get_step_queryset(rows)
@@ -64,15 +69,9 @@ def delete_fatal_timeouts(rows: QuerySet[Job], ids: Collection[int]) -> None:
             raw_delete(steps.filter(pk__in=batch))
 
 
-def _find_fatal_timeouts(
-    rows: QuerySet[Job], job_id: int, errors: object, event_text: str | None
-) -> set[int]:
+def _find_fatal_timeouts(rows: QuerySet[Job], job_id: int, errors: object) -> set[int]:
     """Return the ids of the timeouts that the task didn't catch, or didn't move past."""
     records, error = _get_records(rows, [job_id]), get_last_entry(errors)
-    class_path, message, traceback = (
-        str(error.get(key)) for key in ("exception_class", "message", "traceback")
-    )
-    uncaught = traceback if class_path.endswith("ExceptionGroup") else message
     waits = records.filter(kind=StepKind.SIGNAL.value).order_by("pk")
     # A task has moved past a timeout if it has waited for the signal again.
     latest = {
@@ -84,17 +83,27 @@ def _find_fatal_timeouts(
     fatal = {
         pk
         for pk, name in timeouts.items()
-        if str(SignalTimeout(job_id, remove_kind_prefix(name))) in uncaught
+        if str(SignalTimeout(job_id, remove_kind_prefix(name))) == error.get("message")
     }
-    # A step that fails or crashes leaves no record, although the task had moved on.
-    if class_path == WORKERS_LOST_CLASS_PATH or _STEP_FRAME.search(traceback):
-        return fatal
-    records = records.annotate(at=Coalesce("ended_at", "recorded_at"))
-    if retried_at := events.get_last_retry_time(event_text):
-        # That resume has decided about the older timeouts.
-        records = records.filter(Q(at__gte=retried_at))
-    last = records.order_by("-at", "-pk").values_list("pk", flat=True)[:1]
-    return fatal | (timeouts.keys() & last)
+    # A step that fails or crashes leaves no record, so only the traceback can show that
+    # the task failed while handling the timeout, and outside any step.
+    _, is_handling, later_errors = str(error.get("traceback")).rpartition(
+        f"{get_class_path(SignalTimeout)}: "
+    )
+    if is_handling and not _STEP_FRAME.search(later_errors):
+        newest = records.order_by(Coalesce("ended_at", "recorded_at").desc(), "-pk")
+        times = newest.values_list("pk", "recorded_at", "ended_at")[: len(timeouts)]
+        last = list(takewhile(lambda record: record[0] in timeouts, times))
+        # Include the waits that ran in parallel with the very last one.
+        for last_pk, began_at, _ in last[:1]:
+            fatal |= {last_pk, *(pk for pk, _, end in last if end and end > began_at)}
+    if fatal:
+        # The run ended before these parallel waits could time out too.
+        overdue = waits.filter(
+            OPEN_WAIT, signalled_at=None, wake_at__lte=db.DatabaseNow()
+        )
+        fatal.update(overdue.values_list("pk", flat=True))
+    return fatal
 
 
 def _get_records(rows: QuerySet[Job], ids: Collection[int]) -> QuerySet[Step]:

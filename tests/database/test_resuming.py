@@ -17,7 +17,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row, temporary_task
-from tests.support.long_work import job_of, outcomes
+from tests.support.long_work import Service, job_of, outcomes
 from tests.support.workflows import dispatch, finish, select, spec
 
 pytestmark = pytest.mark.django_db
@@ -168,7 +168,14 @@ def fail_in_step(context, timeout):
 
 
 def crash(context, timeout):
-    raise WorkersLost("killed")
+    raise WorkersLost("killed") from None
+
+
+def hide_error_of_step(context, timeout):
+    try:
+        context.step("refund", fail)
+    except OSError:
+        raise RuntimeError from None
 
 
 @pytest.mark.parametrize(
@@ -182,6 +189,7 @@ def crash(context, timeout):
         (fail_after_early_signal, False),
         (fail_in_step, False),
         (crash, False),
+        (hide_error_of_step, False),
     ],
 )
 def test_only_a_timeout_that_failed_the_job_is_forgotten(handle, waits_again):
@@ -199,6 +207,53 @@ def test_only_a_timeout_that_failed_the_job_is_forgotten(handle, waits_again):
         if waits_again:
             job.signal("approval", "yes")
             assert (outcomes(), job.wait(0)) == (["succeeded"], "yes")
+
+
+def test_timeout_before_collected_errors_stands():
+    bank = Service(refund=[OSError()])
+
+    def approve(context):
+        with contextlib.suppress(SignalTimeout):
+            return context.wait_for("approval", timeout=60)
+        with contextlib.suppress(OSError):
+            return context.step("refund", bank, "refund")
+        raise RuntimeError
+
+    with job_of(approve, max_attempts=1) as job, moving_clock():
+        outcomes(through=61, raises=False)
+        job.resume(keep_steps=True)
+        assert (outcomes(), bank.calls) == (["succeeded"], ["refund", "refund"])
+
+
+def test_wait_in_the_handler_of_a_step_error_begins_again():
+    def pay(context):
+        try:
+            context.step("charge", fail)
+        except OSError:
+            try:
+                context.wait_for("new card", timeout=60)
+            except SignalTimeout:
+                fail()
+
+    with job_of(pay, max_attempts=1) as job, moving_clock():
+        outcomes(through=61, raises=False)
+        job.resume(keep_steps=True)
+        assert outcomes() == ["snoozed"]
+
+
+def test_parallel_waits_all_begin_again():
+    async def approve(context):
+        async with asyncio.TaskGroup() as group:
+            for name in "abcd":
+                group.create_task(context.await_for(name, timeout=60))
+
+    with job_of(approve) as job, moving_clock():
+        outcomes(through=70, raises=False)
+        job.resume(keep_steps=True)
+        for name in "abcd":
+            assert outcomes() == ["snoozed"]
+            job.signal(name)
+        assert outcomes() == ["succeeded"]
 
 
 def test_timeout_before_a_failed_async_step_stands():
@@ -222,14 +277,14 @@ def test_handled_timeout_survives_several_resumes():
 
     with job_of(approve) as job:
         outcomes(raises=False)
-    with transaction.atomic():
-        job.resume(keep_steps=True)
-        transaction.set_rollback(True)
-    assert job.steps.count() == 2
-    for _ in range(2):
-        assert job.resume(keep_steps=True).retried
-        assert [step.name for step in job.steps.all()] == ["signal:manager"]
-        finish("failed", job)
+        with transaction.atomic():
+            job.resume(keep_steps=True)
+            transaction.set_rollback(True)
+        assert job.steps.count() == 2
+        for _ in range(2):
+            assert job.resume(keep_steps=True).retried
+            assert [step.name for step in job.steps.all()] == ["signal:manager"]
+            outcomes(raises=False)
 
 
 def test_uncounted_errors_are_counted_afresh():

@@ -131,10 +131,7 @@ class Job:
     signals: dict = field(default_factory=dict)  # Maps names to values.
     # The names of the signals that came after their wait had timed out.
     late_signals: set = field(default_factory=set)
-    # When each step, loop or wait ended, or else began. None for a signal before its wait.
-    record_times: dict = field(default_factory=dict, compare=False)
     continuations: int = 0  # The number of resumes that kept the steps.
-    continued_at: int = 0
 
     share: str | None = None
     share_weight: int | None = None
@@ -1023,7 +1020,6 @@ class Model:
     def record_step(self, run, step):
         job = self._get_leased_job_or_abort(run)
         job.steps.add(step)
-        job.record_times.setdefault(("step", step), self.now)
         _reset_crash_tracking(job)
 
     def settle(self, outcomes):
@@ -1165,8 +1161,6 @@ class Model:
         if end < LOOP_LENGTH and then == "shutdown":
             self.suspended_runs[run] = None
         if stored != job.loops.get(name):
-            if name not in job.loops or stored == LOOP_LENGTH:
-                job.record_times["loop", name] = self.now
             job.loops[name] = stored
             job.progress = {"done": stored, "total": LOOP_LENGTH, "text": name}
             _reset_crash_tracking(job)
@@ -1191,14 +1185,12 @@ class Model:
             return True
         if wait not in job.open_waits:
             job.open_waits[wait] = self.now + seconds if until is None else until
-            job.record_times[wait] = self.now
             _reset_crash_tracking(job)
         if wait in self._unfinished_waits(job):
             self.suspended_runs[run] = wait
             return False
         del job.open_waits[wait]
         job.passed_waits.add(wait)
-        job.record_times[wait] = self.now
         _reset_crash_tracking(job)
         return True
 
@@ -1234,7 +1226,6 @@ class Model:
         if wait in job.passed_waits:
             job.late_signals.add(name)
         job.signals[name] = value
-        job.record_times.setdefault(wait, None)
         if job.status == "pending" and wait in job.open_waits:
             job.run_at = min(job.run_at, self.now)
         return True
@@ -1391,23 +1382,8 @@ class Model:
         job.cancel_requested = job.cancelled_for_predecessor = False
 
     def _continue_round(self, job):
-        """Reset the attempts, and forget a timeout that the task hadn't moved past."""
-        times = {
-            record: at
-            for record, at in job.record_times.items()
-            if at is not None and at >= job.continued_at
-        }
-        last = max(reversed(times), key=times.get, default=None)
-        is_timeout = (
-            last in job.passed_waits
-            and last[0] == "signal"
-            and not _has_signal(job, last)
-        )
-        if is_timeout:
-            job.passed_waits.remove(last)
-            job.late_signals.discard(last[1])
-            del job.record_times[last]
-        job.continuations, job.continued_at = job.continuations + 1, self.now
+        """Reset the attempts. Timeouts stand, because the model's tasks move past them."""
+        job.continuations += 1
         job.attempts, job.redelivered, job.awaits_retry = 0, None, False
         _reset_crash_tracking(job)
 
@@ -1415,9 +1391,6 @@ class Model:
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
         # A signal that no run has received is kept for the new round.
         job.signals, job.late_signals = _unreceived_signals(job), set()
-        job.record_times = {
-            wait: None for wait in job.record_times if _has_signal(job, wait)
-        }
         job.loops, job.open_waits, job.passed_waits = {}, {}, set()
         job.result = job.progress = job.redelivered = job.next_arg = None
         job.awaits_retry = job.rerun = False
