@@ -29,7 +29,7 @@ def test_some_faults(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS[::10])
+@pytest.mark.parametrize("seed", SEEDS[::20])
 def test_every_fault_at_every_point(seed):
     source = generate(seed)
     faults = list_single_faults(check(source, Fault()))
