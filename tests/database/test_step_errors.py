@@ -79,6 +79,24 @@ def test_failure_during_a_replay_reopens_nothing(is_own):
     assert [call for call in service.calls if call != "lookup"] == ["a", "charge"]
 
 
+@pytest.mark.parametrize("counts", [False, True])
+def test_retry_goes_back_to_a_finished_item_only_if_the_task_counted_its_error(counts):
+    service = Service(a=[KeyError()])
+
+    def collect(context):
+        failures = 0
+        for name in context.each("orders", [*"ab"]):
+            try:
+                context.step(name, service, name)
+            except KeyError:
+                failures += counts
+        if context.attempt == 1:
+            raise Retry
+
+    finish(collect, max_attempts=2)
+    assert service.calls == [*("aba" if counts else "ab")]
+
+
 def test_failure_names_a_step_that_the_retry_does_not_call():
     service = Service(charge=[KeyError()])
 

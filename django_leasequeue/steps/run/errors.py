@@ -306,6 +306,7 @@ class CaughtErrors:
 
         If the task has raised the exception by itself, return the errors that stay decided.
         """
+        self._note_collection()
         errors = list(self._raised.values()) if scope is None else scope.errors
         errors = [caught for caught in errors if not caught.is_final]
         blamed = self._get(blame.find_causes(error))
@@ -320,6 +321,8 @@ class CaughtErrors:
                     blamed |= collected
         if blamed and blame.was_kept_for_later(error, self.task_modules):
             is_own = True
+            for caught in errors:
+                caught.is_collected |= any(item.is_done for item in caught.items)
         kept = []
         for caught in errors:
             if caught in blamed or self._is_unhandled(caught, is_own):
@@ -345,9 +348,13 @@ class CaughtErrors:
             return False
         done_items = [item for item in caught.items if item.is_done]
         if is_own_failure:
-            # A task that collects the errors of a loop raises after the loop.
-            has_ended = all(item.loop.has_ended for item in done_items)
-            return has_ended and (caught.is_collected or not self._is_long_past(caught))
+            # Go back to finished items only if the task has listed or counted their errors,
+            # and raises after the loop.
+            return all(
+                item.loop.has_ended
+                and (caught.is_collected or item.name in self._steps.totals)
+                for item in done_items
+            ) and (caught.is_collected or not self._is_long_past(caught))
         return not (
             caught.record
             or caught.is_followed
