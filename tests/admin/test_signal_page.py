@@ -105,8 +105,8 @@ def test_refusals(order_task, admin_client):
         assert [*send(admin_client, job, **{field: value}).context["form"].errors] == [
             field
         ]
-    job.steps.update(ended_at=job.created_at)
-    assert "wait for it has timed out" in send(admin_client, job).text
+    job.steps.update(kind=None)
+    assert "Rename one of them" in send(admin_client, job).text
     job.cancel()
     assert "The job has finished" in send(admin_client, job).text
     assert "The job has finished" in admin_client.get(get_url(job), follow=True).text

@@ -187,7 +187,7 @@ class Headers(dict):
 
 def create_http_error():
     headers = Headers({"Retry-After": "60", "Set-Cookie": "s3cret"})
-    body = {"_content": b"[1]", "content": b"[1]", "text": "[1]", "json": lambda: [1]}
+    body = {"content": b"[1]", "text": "[1]", "json": lambda: [1]}
     error = OSError("too many requests")
     error.response = SimpleNamespace(status_code=429, headers=headers, **body)
     return error

@@ -5,7 +5,7 @@ from importlib import import_module
 
 import pytest
 
-from django_leasequeue import jobs, workflows
+from django_leasequeue import jobs, steps, workflows
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, STATUS_TRANSITIONS, Status
 
@@ -17,11 +17,11 @@ STATE_CHANGES = {
 }
 
 
-def test_every_transition_is_a_function_in_the_jobs_package():
+def test_every_transition_has_a_function_of_its_name():
     """This lets a reader find a transition's implementation by its name."""
     modules = [
         import_module(module.name)
-        for package in (jobs, workflows)
+        for package in (jobs, steps, workflows)
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}.")
     ]
     for verb in STATUS_TRANSITIONS:

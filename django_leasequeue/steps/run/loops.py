@@ -53,6 +53,8 @@ SAVE_INTERVAL_SECONDS = 1.0
 MIN_SECONDS_BEFORE_RELEASE = 5.0
 # A loop releases its job while this fraction of its time remains, plus that for a slow item.
 _TIMEOUT_MARGIN = 0.1
+# The limit of that sum, so that one slow item doesn't interrupt a loop that has time to end.
+_MAX_TIMEOUT_MARGIN = 0.5
 
 
 class NextValue(NamedTuple):
@@ -342,7 +344,7 @@ class ResumableLoop:
         if context.deadline is not None:
             available = context.deadline - self._began_at
             margin = 1.5 * self._longest_seconds + _TIMEOUT_MARGIN * available
-            if context.deadline - now <= min(margin, available / 2):
+            if context.deadline - now <= min(margin, _MAX_TIMEOUT_MARGIN * available):
                 return events.TIMEOUT_NEAR
         if now - self._began_at < MIN_SECONDS_BEFORE_RELEASE:
             return None

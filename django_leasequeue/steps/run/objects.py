@@ -142,8 +142,8 @@ def _get_kept_attributes(value: Any) -> dict[str, Any]:
             kept[name] = part
     if "status_code" in kept:
         kept["headers"] = getattr(value, "headers", None)
-        # requests and httpx set this attribute once they have read the body.
-        if type(getattr(value, "_content", None)) is bytes:
+        # Don't download a streamed body. A response that has read its body holds it as bytes.
+        if bytes in map(type, getattr(value, "__dict__", {}).values()):
             kept |= {"text": value.text, "content": value.content}
     return kept
 

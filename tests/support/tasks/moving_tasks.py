@@ -23,7 +23,7 @@ def move(context, path, wait_for_reason=True):
 @task(takes_context=True, timeout=3600)
 def approach_time_limit(context, path):
     """Announce three items, after each of which the time limit counts as near."""
-    loops._TIMEOUT_MARGIN = 1
+    loops._TIMEOUT_MARGIN = loops._MAX_TIMEOUT_MARGIN = 1
     for item in context.each("items", ["a", "b", "c"]):
         _append_line(path, f"{os.getpid()} {item}")
 
