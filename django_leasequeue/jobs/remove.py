@@ -88,7 +88,7 @@ def prune(
             start = (cutoff[0] - RECENT_PERIOD, 0) if recent_only else None
         # The DELETE checks this condition again, because a job may have been retried since
         # it was read. It then has another status or a later `finished_at`.
-        condition = Q(status=group.status, finished_at__lte=cutoff[0])
+        condition = Q(status=group.status, finished_at__lte=cutoff[0], rerun=False)
         for ids in _iter_id_batches(rows, group, start, cutoff):
             if ids and finder:
                 ids -= finder.find(ids)

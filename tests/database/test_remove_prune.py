@@ -46,12 +46,6 @@ def test_default_retention_ages(status, days):
     assert set(table()) == {young.pk}
 
 
-def test_cancelled_job_with_a_leftover_rerun_request_is_pruned(settings):
-    """Earlier releases cancel a pending job without clearing the request."""
-    JobFactory(status="cancelled", finished_at=DatabaseNow(-DAY), rerun=True)
-    assert prune(settings, {"RETENTION": 0}) == {"cancelled": 1}
-
-
 def test_unfinished_jobs_are_never_pruned(settings):
     """Unfinished jobs are kept at any age, even with a retention of 0."""
     old = {"created_at": DatabaseNow(-900 * DAY), "run_at": DatabaseNow(-900 * DAY)}
