@@ -2,6 +2,7 @@
 
 import sys
 import warnings
+from collections.abc import Collection
 from types import FrameType
 
 
@@ -14,3 +15,8 @@ def warn_at_caller(message: str) -> None:
     ):
         frame, stacklevel = frame.f_back, stacklevel + 1
     warnings.warn(message, RuntimeWarning, stacklevel=stacklevel)
+
+
+def describe_jobs(ids: Collection[int]) -> str:
+    """Return a phrase for a warning, such as "job 7 and 2 more"."""
+    return f"job {min(ids)}" + (f" and {len(ids) - 1} more" if len(ids) > 1 else "")

@@ -142,6 +142,8 @@ class JobChangeForm(forms.Form):
             for name in _ARGUMENT_FIELDS:
                 del self.fields[name]
         self._jobs, self._ids = jobs, ids
+        # One job's expiry must not keep the other jobs from being postponed.
+        self._let_expire = len(ids) > 1
 
     @property
     def changes(self) -> dict[str, Any]:
@@ -160,7 +162,9 @@ class JobChangeForm(forms.Form):
             if not self.changes:
                 raise ValidationError(_("Enter at least one value to change."))
             if (
-                error_message := get_change_error(self._jobs, self._ids, **self.changes)
+                error_message := get_change_error(
+                    self._jobs, self._ids, self._let_expire, **self.changes
+                )
             ) is not None:
                 raise ValidationError(error_message)
         return self.cleaned_data

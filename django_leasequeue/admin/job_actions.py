@@ -53,6 +53,7 @@ from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.admin.job_search import MAX_JOB_ID
 from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.change import ChangeRequest
 from django_leasequeue.jobs.error_filter import ErrorFilter
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
@@ -442,6 +443,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 request.POST.get("runs", "")
             )
         table = Job.objects.using(alias)
+        expiring = []
+        if job_action is MODIFY_ACTION:
+            expiring = ChangeRequest(**options).find_jobs_due_after_expiry(table, ids)
+            options["let_expire"] = True
         id_batches = (
             retry.split_into_retry_batches(table, ids)
             if job_action is RETRY_ACTION
@@ -480,6 +485,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self._show_result_messages(request, job_action, results)
         if warning := _get_suspended_jobs_warning(rescheduled):
             self.message_user(request, warning, messages.WARNING)
+        if lost := dict.fromkeys(results.get("changed", {}).keys() & expiring):
+            text = _(
+                "These jobs now expire before they are due, and won't run: %(jobs)s."
+            )
+            self.message_user(
+                request, text % {"jobs": _format_job_ids(lost)}, messages.WARNING
+            )
         if "retried" in results and "refused" not in results:
             cancelled = followers.get_dependents_still_cancelled(
                 table, results["retried"]

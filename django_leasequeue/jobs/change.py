@@ -20,6 +20,7 @@ from django.db.models import QuerySet
 from django.db.models.functions import Least
 
 from django_leasequeue import db, routing, typed_json
+from django_leasequeue.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
@@ -92,7 +93,6 @@ class _PendingJobRow(NamedTuple):
     dedup_until: datetime | None
     limits: Any
     expires_at: datetime | None
-    started_at: datetime | None
     share: str | None
     share_weight: int | None
     turn_at: datetime | None
@@ -167,6 +167,8 @@ class ChangeRequest:
         if at is not None:
             self._shared_column_values["run_at"] = at
         self._new_delay: timedelta | None = None if delay is None else wait
+        # Whether a due time beyond a job's expiry is an error. change() decides that.
+        self.must_start_in_time = False
         self.changes_arguments = not (args is None and kwargs is None)
         self._new_arguments = () if args is None else args, kwargs
         # Caches the job that a dispatch with the new arguments would store, keyed by task name.
@@ -197,32 +199,29 @@ class ChangeRequest:
                 if queue:
                     _check_queue_change_on_sqlite(task, queue, timeout)
 
-    def validate_due_times(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
-        """Raise ValueError if the new due time of a pending job in `ids` is after its expiry."""
-        if self._new_delay is None and "run_at" not in self._shared_column_values:
-            return
-        columns = ("pk", "expires_at", "started_at", "now")
-        for batch in sorted_id_batches(ids):
-            expiring = db.filter_by_ids(
-                rows, batch, status=Status.PENDING, expires_at__isnull=False
-            )
-            for job in expiring.annotate(now=DATABASE_NOW).values_list(
-                *columns, named=True
-            ):
-                self._check_due_before_expiry(job)
-
-    def _check_due_before_expiry(self, job: _PendingJobRow) -> None:
+    def find_jobs_due_after_expiry(
+        self, rows: QuerySet[Job], ids: Iterable[int]
+    ) -> list[int]:
+        """Return the ids of the pending jobs that would expire by their new due time."""
         due = (
-            job.now + self._new_delay
+            db.DatabaseNow(self._new_delay)
             if self._new_delay
             else self._shared_column_values.get("run_at")
         )
-        if due is None or job.expires_at is None or job.started_at is not None:
-            return
-        if job.now < job.expires_at <= due:
+        found: list[int] = []
+        for batch in sorted_id_batches(ids) if due is not None else ():
+            jobs = db.filter_by_ids(rows, batch, status=Status.PENDING).filter(
+                started_at=None, expires_at__gt=db.DatabaseNow(), expires_at__lte=due
+            )
+            found += jobs.order_by().values_list("pk", flat=True)
+        return found
+
+    def validate_due_times(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
+        """Raise ValueError if a pending job in `ids` would expire by its new due time."""
+        if expiring := self.find_jobs_due_after_expiry(rows, ids):
             raise ValueError(
-                f"Job {job.pk} could never start: it expires at {job.expires_at}, and would not "
-                f"be due until {due}. Choose an earlier time, or dispatch a new job."
+                f"Job {min(expiring)} could never start: it would expire before it is due. "
+                "Choose an earlier time, or cancel the job and dispatch a new one."
             )
 
     def get_changed_columns(self, job: _PendingJobRow) -> dict[str, Any]:
@@ -234,7 +233,6 @@ class ChangeRequest:
             new["run_at"] = due if self._new_delay else min(due, job.run_at)
         if new.get("run_at") == get_due_time(job):
             new["run_at"] = job.run_at
-        self._check_due_before_expiry(job)
         limits = get_job_limits(job)
         if self.changes_arguments:
             new |= self._build_argument_columns(job)
@@ -346,7 +344,7 @@ def _build_dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
 
 
 def get_change_error(
-    rows: QuerySet[Job], ids: Iterable[int], **values: Any
+    rows: QuerySet[Job], ids: Iterable[int], let_expire: bool, **values: Any
 ) -> str | None:
     """Return the error message that change() would raise, or None if the change is valid.
 
@@ -355,7 +353,8 @@ def get_change_error(
     try:
         request, ids = ChangeRequest(**values), list(ids)
         request.validate_against_tasks(rows, ids)
-        request.validate_due_times(rows, ids)
+        if not let_expire:
+            request.validate_due_times(rows, ids)
     except (TypeError, ValueError, LeaseQueueError) as error:
         return safe_str(error)
     except Error:
@@ -377,11 +376,23 @@ def _replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit
     return [*kept, *conf.rates(new)]
 
 
-def change(selection: JobSelection, request: ChangeRequest) -> ChangeResult:
+def change(
+    selection: JobSelection, request: ChangeRequest, let_expire: bool | None = None
+) -> ChangeResult:
     """Change the selected pending jobs and return a ChangeResult."""
     rows, ids = selection.rows, selection.ids
     request.validate_against_tasks(rows, ids)
-    request.validate_due_times(rows, selection.ids_with_expiry)
+    is_single_job = len(ids) == 1 and selection.get_named_ids() == set(ids)
+    request.must_start_in_time = is_single_job if let_expire is None else not let_expire
+    if request.must_start_in_time:
+        request.validate_due_times(rows, selection.ids_with_expiry)
+    elif not let_expire and (
+        expiring := request.find_jobs_due_after_expiry(rows, selection.ids_with_expiry)
+    ):
+        warn_at_caller(
+            f"change() makes {describe_jobs(expiring)} expire before the new due time. "
+            "Filter by expires_at=None to leave such jobs out, or pass let_expire=True."
+        )
     result = ChangeResult(set(), set(), {}, set(), set(), set())
     for batch in sorted_id_batches(ids):
         part = _change_batch(selection, request, batch)
@@ -513,9 +524,14 @@ def _lock_pending_jobs(
     pending = db.filter_by_ids(selection.rows, ids, status=Status.PENDING).order_by(
         "pk"
     )
-    return selection.lock(
+    jobs: list[_PendingJobRow] = selection.lock(
         pending.annotate(now=DATABASE_NOW).values_list(*columns, named=True)
     )
+    if request.must_start_in_time:
+        # A duplicate dispatch may have replaced an expiry since the first validation.
+        expiring = [job.pk for job in jobs if job.expires_at]
+        request.validate_due_times(selection.rows, expiring)
+    return jobs
 
 
 def _get_dedup_key_to_acquire(

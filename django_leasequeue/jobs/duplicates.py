@@ -180,11 +180,14 @@ class DuplicateAction(NamedTuple):
     columns: dict[str, Any]
 
 
-def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
+def get_duplicate_action(
+    prepared: PreparedJob, holder: Job, *, reschedule: bool = False
+) -> DuplicateAction:
     """Decide how a duplicate dispatch changes the existing job, according to its Dedup options.
 
     Several options can take effect together, but only one outcome is reported. In order
-    of precedence, it is RERUN, REPLACED, EXTENDED or SKIPPED.
+    of precedence, it is RERUN, REPLACED, EXTENDED or SKIPPED. `reschedule` has the effect
+    of the option `postpone`.
     """
     rules = prepared.required_dedup
     outcome = DispatchOutcome.SKIPPED
@@ -216,7 +219,7 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
             # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
         # A sleep or a wait for a signal is discarded with the steps, and so is its due time.
-        if rules.postpone or with_steps.get(holder.pk):
+        if rules.postpone or reschedule or with_steps.get(holder.pk):
             columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
             if holder.concurrency_key is not None or holder.limits is not None:
                 # The postponed job needn't wait for a concurrency or rate limit until it is due.
@@ -342,8 +345,10 @@ def apply_duplicate_to_locked_job(
     if (
         action.outcome is DispatchOutcome.REPLACED
         and not prepared.required_dedup.postpone
+        and expiry.would_expire_before_due(rows.db, holder, prepared)
     ):
-        expiry.check_replaced_job_due_before_expiry(rows.db, holder, prepared)
+        # With the holder's due time, the work of both dispatches would be lost.
+        action = get_duplicate_action(prepared, holder, reschedule=True)
     if "blocked" in action.columns and holder.concurrency_key is not None:
         # Other jobs with the same concurrency key may be blocked behind this one, so wake them.
         slots.wake_waiting_jobs_on_commit(rows, {holder.concurrency_key: 1})

@@ -76,27 +76,17 @@ def check_due_before_expiry(using: str, batch: list[PreparedJob]) -> None:
                 )
 
 
-def check_replaced_job_due_before_expiry(
-    using: str, holder: Job, prepared: PreparedJob
-) -> None:
-    """Raise ValueError if a duplicate dispatch would make the existing job expire before it is due.
-
-    A dispatch that replaces a job's arguments also replaces its expiry.
-    """
+def would_expire_before_due(using: str, holder: Job, prepared: PreparedJob) -> bool:
+    """Return whether `holder` would expire before it is due, given a duplicate's expiry."""
     if prepared.expires is None or holder.started_at is not None:
-        return
+        return False
     now = db.database_now(using)
     at = (
         now + prepared.expires
         if isinstance(prepared.expires, timedelta)
         else prepared.expires
     )
-    if holder.run_at > now and holder.run_at >= at:
-        raise ValueError(
-            f"Job {holder.pk}, which holds the dedup id {holder.dedup_id!r}, could never start: "
-            f"it is not due until {holder.run_at}, and this dispatch would make it expire at "
-            f"{at}. Pass a later expires or None, or Dedup(postpone=True) to reschedule the job."
-        )
+    return holder.run_at > now and holder.run_at >= at
 
 
 def get_expiry_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:

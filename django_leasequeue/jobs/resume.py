@@ -21,7 +21,7 @@ from typing import NamedTuple
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.caller_warnings import warn_at_caller
+from django_leasequeue.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
@@ -66,9 +66,8 @@ class ResumeResult(NamedTuple):
 def warn_about_discarded_steps(ids: list[int]) -> None:
     """Warn the caller of resume() that these jobs, if any, are about to lose their steps."""
     if ids:
-        others = f" and {len(ids) - 1} more" if ids[1:] else ""
         warn_at_caller(
-            f"resume() repeats the completed steps, loops and waits of job {ids[0]}{others}. "
+            f"resume() repeats the completed steps, loops and waits of {describe_jobs(ids)}. "
             "Pass keep_steps=True to continue from the failure, or keep_steps=False to start "
             "over without this warning."
         )

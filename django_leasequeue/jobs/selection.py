@@ -18,6 +18,7 @@ from django.db.models import Model, QuerySet
 from django_leasequeue import clock, db
 from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.private_api.querysets import (
+    get_filter_values,
     has_distinct_fields,
     is_sliced,
     without_slice,
@@ -71,6 +72,10 @@ class JobSelection:
             if expires_at is not None:
                 self.ids_with_expiry.append(pk)
         self.ids = sorted(self._state_hash_by_job_id)
+
+    def get_named_ids(self) -> set[int]:
+        """Return the ids that the queryset asks for explicitly, with `pk` or `pk__in`."""
+        return get_filter_values(self._queryset, "id")
 
     def lock(self, candidates: QuerySet[Job, RowT]) -> list[RowT]:
         """Lock and return the rows of `candidates` that are still selected, skipping locked rows.

@@ -15,7 +15,7 @@ from django.db.models import BigIntegerField, QuerySet
 from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
 from django_leasequeue.jobs.batching import sorted_id_batches
-from django_leasequeue.jobs.change import get_change_error
+from django_leasequeue.jobs.change import ChangeRequest, get_change_error
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
@@ -182,6 +182,7 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     selected = _fetch_selected_jobs(context, matching, action)
     if subcommand.options:
         _validate_new_values(context, options, selected)
+        options["let_expire"] = True
     if selected and not _ask_for_confirmation(context, action, selected):
         return "Nothing was changed."
     ids_by_outcome: dict[str, set[int]] = {
@@ -241,11 +242,19 @@ def _warn_about_suspended_jobs(context: CommandContext, jobs: Iterable[Any]) -> 
 def _validate_new_values(
     context: CommandContext, options: dict[str, Any], job_ids: Iterable[int]
 ) -> None:
-    """Raise CommandError if the new values are invalid, and warn if the new queue is unknown."""
+    """Raise CommandError if the new values are invalid, and warn about doubtful ones."""
+    let_expire = len(context.arguments["ids"]) != 1
     if (
-        error_message := get_change_error(context.jobs, job_ids, **options)
+        error_message := get_change_error(context.jobs, job_ids, let_expire, **options)
     ) is not None:
         raise usage_error(error_message)
+    if ids := ChangeRequest(**options).find_jobs_due_after_expiry(
+        context.jobs, job_ids
+    ):
+        context.stderr.write_text(
+            "These jobs expire before the new due time, and won't run unless you use "
+            f"'jobs run-now': {format_job_ids(ids)}."
+        )
     if options["queue"] is not None:
         for text in get_unknown_queue_warnings([options["queue"]], context.jobs):
             context.stderr.write_text(text)

@@ -367,6 +367,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
+        let_expire: bool | None = None,
     ) -> ChangeResult:
         """Change the pending jobs in this queryset. Options that you omit are kept.
 
@@ -377,11 +378,16 @@ class JobQuerySet(WorkerQuerySetMethods):
           becomes empty. A job that has completed steps then starts over.
         - A job is skipped if another job in the new `queue` holds the same dedup id.
 
+        A job that is postponed beyond its expiry never runs. `let_expire=True` allows
+        that, and False raises ValueError. The default is to raise if the queryset selects
+        a single job by its id, and otherwise to issue a RuntimeWarning.
+
         Returns a ChangeResult that lists the changed jobs, and the skipped ones by
-        reason. Raises the same errors as dispatch(), and ValueError if a job would
-        expire before it is due. These errors are raised before anything is written.
+        reason. Raises the same errors as dispatch(), before anything is written.
         Available only on a queryset.
         """
+        if let_expire is not None:
+            check_boolean("let_expire", let_expire)
         changes = change.ChangeRequest(
             priority=priority,
             queue=queue,
@@ -392,14 +398,16 @@ class JobQuerySet(WorkerQuerySetMethods):
             max_attempts=max_attempts,
         )
         selection = self._cancel_expired_and_select()
-        result = change.change(selection, changes)
+        result = change.change(selection, changes, let_expire)
         log_job_changes(selection.rows.db, changed=result.changed)
         return result
 
     @queryset_only
-    async def achange(self, **changes: Unpack[ChangeKeywords]) -> ChangeResult:
+    async def achange(
+        self, *, let_expire: bool | None = None, **changes: Unpack[ChangeKeywords]
+    ) -> ChangeResult:
         """See change()."""
-        return await sync_to_async(self.change)(**changes)
+        return await sync_to_async(self.change)(let_expire=let_expire, **changes)
 
     @queryset_only
     def force_release(

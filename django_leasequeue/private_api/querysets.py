@@ -5,6 +5,8 @@ from typing import Any, Self, TypeVar
 
 from django.db.models import Model, QuerySet
 from django.db.models.base import ModelState
+from django.db.models.lookups import Exact, In
+from django.db.models.sql import Query
 from django.db.models.sql.datastructures import BaseTable
 
 AnyModel = TypeVar("AnyModel", bound=Model)
@@ -54,7 +56,28 @@ def without_slice(queryset: AnyQuerySet) -> AnyQuerySet:
 
 def is_filtered(queryset: QuerySet[Model, object]) -> bool:
     """Return whether filter(), exclude() or none() has restricted the queryset."""
-    return bool(queryset.query.where)
+    return bool(_get_conditions(queryset.query))
+
+
+def get_filter_values(queryset: QuerySet[Model, object], name: str) -> set[Any]:
+    """Return the values of the `exact` and `in` lookups on a field, also in subqueries."""
+    field, values = queryset.model._meta.get_field(name), set[Any]()
+    lookups = list(_get_conditions(queryset.query).leaves())
+    for lookup in lookups:
+        if not isinstance(lookup, Exact | In):
+            continue
+        if isinstance(lookup.rhs, Query):
+            lookups += _get_conditions(lookup.rhs).leaves()
+        elif (
+            getattr(lookup.lhs, "target", None) == field
+            and lookup.rhs_is_direct_value()
+        ):
+            values.update(lookup.rhs if isinstance(lookup, In) else [lookup.rhs])
+    return values
+
+
+def _get_conditions(query: Query) -> Any:
+    return query.where
 
 
 def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:

@@ -6,7 +6,7 @@ from unittest import mock
 from uuid import uuid4
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.urls import reverse
 
 from django_leasequeue import Dedup, every, task
@@ -22,6 +22,8 @@ from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.statement_timeout import remove_statement_timeout
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
+from tests.admin.actions import hidden_fields, request_action
+from tests.admin.pages import JOBS
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (
@@ -369,25 +371,54 @@ def replace(many, **options):
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_replace_rejects_expiry_before_holder_is_due(many):
+def test_replace_reschedules_holder_that_would_expire_before_it_is_due(many):
     job = add.using(dedup="k", delay=600).dispatch(1, 2).job
-    before = row(job)
-    with pytest.raises(ValueError, match=f"Job {job.pk}, .* could never start"):
-        replace(many, expires=60)
-    assert row(job) == before
+    due = row(job)["run_at"]
     assert replace(many, expires=900).outcome == "replaced"
-    assert replace(many, expires=60, postpone=True).outcome == "replaced"
+    assert row(job)["run_at"] == due
+    assert replace(many, expires=60).outcome == "replaced"
     assert ids(claim()) == [job.pk]
 
 
-def test_change_rejects_delay_past_expiry():
-    plain, job = add.dispatch(1, 2).job, add.using(expires=60).dispatch(1, 2).job
+def test_change_rejects_delay_past_expiry_for_a_named_job_or_on_request():
+    plain, job = dispatch(expires=None), dispatch(expires=60)
     before = row(plain), row(job)
     for late in ({"delay": 600}, {"run_at": job.expires_at}):
         with pytest.raises(ValueError, match=f"Job {job.pk} could never start"):
-            Job.objects.all().change(**late)
+            Job.objects.all().change(**late, let_expire=False)
+        with pytest.raises(ValueError, match="could never start"):
+            Job.objects.filter(pk=job.pk).change(**late)
     assert (row(plain), row(job)) == before
     assert Job.objects.all().change(delay=30).changed == {plain.pk, job.pk}
+    assert Job.objects.filter(pk=job.pk).change(delay=600, let_expire=True).changed
+
+
+@pytest.mark.parametrize("others", [0, 2])
+def test_bulk_change_past_expiry_warns_and_postpones_all_jobs(others):
+    jobs = [dispatch(expires=60), *(dispatch(expires=None) for _ in range(others))]
+    with pytest.raises(RuntimeWarning):
+        Job.objects.all().change(delay=600)
+    assert Job.objects.due().count() == len(jobs)
+    with pytest.warns(RuntimeWarning, match=f"makes job {jobs[0].pk} expire"):
+        assert Job.objects.all().change(delay=600).changed == {job.pk for job in jobs}
+
+
+def test_command_names_the_jobs_that_it_postpones_past_expiry():
+    _, job, stderr = dispatch(), dispatch(expires=60), io.StringIO()
+    command = "jobs", "change", "--delay=10m", "--yes"
+    with pytest.raises(CommandError, match="could never start"):
+        call_command(*command, str(job.pk))
+    call_command(*command, "--queue=default", stderr=stderr)
+    assert f"'jobs run-now': {job.pk}." in stderr.getvalue()
+    assert not Job.objects.due()
+
+
+def test_admin_names_the_jobs_that_it_postpones_past_expiry(admin_client):
+    other, job = dispatch(expires=None), dispatch(expires=60)
+    data = hidden_fields(request_action(admin_client, "modify", other, job))
+    page = admin_client.post(JOBS, {**data, "run_at": "2100-01-01T08:00"}, follow=True)
+    assert f"t run: {job.pk}." in page.content.decode()
+    assert not Job.objects.due()
 
 
 def test_wait_cancels_expired_job():

@@ -176,3 +176,13 @@ def test_unapplied_migrations_are_found():
     newest = applied.latest("name")
     newest.delete()
     assert get_unapplied_migrations("default") == [newest.name]
+
+
+def test_queryset_reports_the_values_in_its_filters():
+    inner = Job.objects.filter(status="failed", id__in=range(2, 4))
+    jobs = Job.objects.filter(pk=1, priority=7) | Job.objects.filter(
+        pk__in=inner, pk__gt=9, meta__id=8
+    )
+    assert querysets.get_filter_values(jobs, "id") == {1, 2, 3}
+    assert querysets.get_filter_values(jobs, "status") == {"failed"}
+    assert querysets.get_filter_values(Job.objects.none(), "id") == set()

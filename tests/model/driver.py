@@ -317,6 +317,7 @@ class Driver:
             values["args"] = [values.pop("arg")]
         if "run_at" in values:
             values["run_at"] = _to_datetime(values["run_at"])
+        values["let_expire"] = len(jobs) > 1
         return _result_to_dict(self._queryset(jobs).change(**values))
 
     def force_release(self, jobs, claims=None):

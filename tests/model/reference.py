@@ -408,14 +408,13 @@ class Model:
         if replace and holder.status == "pending" and not needs_rerun:
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
-            if postpone or holder.open_waits:
+            is_too_late = self._expires_before(holder, holder.run_at)
+            if postpone or holder.open_waits or is_too_late:
                 holder.run_at, holder.turn = new.run_at, None
             if (holder.share, holder.share_weight) != (new.share, new.share_weight):
                 holder.turn = None
             holder.share, holder.share_weight = new.share, new.share_weight
             self._set_argument(holder, new.arg)
-            if self._expires_before(holder, holder.run_at):
-                raise ExpectedError("ValueError")
         if needs_rerun:
             outcome, holder.rerun, holder.superseded_by = "rerun", True, None
             if replace:
@@ -619,7 +618,7 @@ class Model:
         for job in selected:
             run_at = updated_copy(job).run_at
             is_delayed = job.status == "pending" and run_at != job.run_at
-            if is_delayed and self._expires_before(job, run_at):
+            if len(jobs) == 1 and is_delayed and self._expires_before(job, run_at):
                 raise ExpectedError("ValueError")
         return _group_by_result(selected, change)
 
