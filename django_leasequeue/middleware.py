@@ -27,15 +27,15 @@ class DispatchedByMiddleware:
         """Handle the request, recording it as the origin of the jobs that it dispatches."""
         if self.is_async:
             return self._acall(request)
-        with origins.dispatched_by(lambda: _describe_request(request)):
+        with origins.dispatched_by(lambda: of_request(request)):
             return self.get_response(request)
 
     async def _acall(self, request: Any) -> Any:
-        with origins.dispatched_by(lambda: _describe_request(request)):
+        with origins.dispatched_by(lambda: of_request(request)):
             return await self.get_response(request)
 
 
-def _describe_request(request: Any) -> str:
+def of_request(request: Any) -> str:
     """Describe a request for `job.dispatched_by`, such as "ann: POST /orders/7/"."""
     method_and_path = f"{request.method} {request.path}"
     user = get_loaded_user(request)

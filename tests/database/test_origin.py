@@ -14,7 +14,7 @@ from django.test import RequestFactory
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import Dedup, dispatched_by, every, origins
-from django_leasequeue.middleware import DispatchedByMiddleware, _describe_request
+from django_leasequeue.middleware import DispatchedByMiddleware, of_request
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import row, temporary_task
@@ -201,11 +201,11 @@ def test_middleware_does_not_load_lazy_user():
     """The user is only recorded if it is already loaded and isn't anonymous."""
     request = SimpleNamespace(method="GET", path="/")
     request.user = SimpleLazyObject(lambda: User(username="ann"))
-    assert _describe_request(request) == "GET /"
+    assert of_request(request) == "GET /"
     assert request.user.username == "ann"
-    assert _describe_request(request) == "ann: GET /"
+    assert of_request(request) == "ann: GET /"
     request.user = AnonymousUser()
-    assert _describe_request(request) == "GET /"
+    assert of_request(request) == "GET /"
 
 
 # --- Commands

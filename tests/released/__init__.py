@@ -2,6 +2,6 @@
 
     python -m tests.released > tests/released/0.1.0.json    # snapshot the current code
 
-test_released.py checks every later version against these files. Never edit the snapshot
-of a published release.
+test_released.py checks every later version against these files. Never change or remove
+an entry of a published release.
 """

@@ -14,7 +14,8 @@ import django_leasequeue.management.commands as commands
 from django_leasequeue.conf import settings
 
 # Maps each public module to the names in it that must stay compatible. None means all
-# names without a leading underscore, or `__all__` if it is defined.
+# names without a leading underscore, or `__all__` if it is defined. test_reference.py
+# checks that no name of the manual is missing.
 MODULES = {
     "django_leasequeue": None,
     "django_leasequeue.admin": [
@@ -31,6 +32,7 @@ MODULES = {
     "django_leasequeue.db": ["PartialIndex", "PartialUnique"],
     "django_leasequeue.dedup": ["Dedup", "DispatchOutcome"],
     "django_leasequeue.exceptions": None,
+    "django_leasequeue.extensions": None,
     "django_leasequeue.fields": [
         "ExactCharField",
         "JSONTextField",
@@ -38,8 +40,10 @@ MODULES = {
     ],
     "django_leasequeue.history": ["Event", "Kind"],
     "django_leasequeue.hooks": ["EndedRun"],
+    "django_leasequeue.jobs.resume": ["ResumeResult"],
+    "django_leasequeue.logs": ["JobFilter"],
     "django_leasequeue.managers": ["Dispatch", "JobQuerySet"],
-    "django_leasequeue.middleware": ["DispatchedByMiddleware"],
+    "django_leasequeue.middleware": None,
     "django_leasequeue.models": None,
     "django_leasequeue.models.queue": ["QueueQuerySet"],
     "django_leasequeue.models.schedule": ["ScheduleQuerySet"],
@@ -73,7 +77,12 @@ MODULES = {
     "django_leasequeue.testing": None,
     "django_leasequeue.testing.clock": ["Clock"],
     "django_leasequeue.urls": ["urlpatterns", "app_name"],
-    "django_leasequeue.views": ["MonitoringView", "HealthView", "MetricsView"],
+    "django_leasequeue.views": [
+        "MonitoringView",
+        "HealthView",
+        "MetricsView",
+        "RunJobsView",
+    ],
     "django_leasequeue.worker.context": ["JobContext"],
 }
 

@@ -20,6 +20,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
+from tests.released import snapshot
 from tests.support import documents
 from tests.support.processes import ROOT
 
@@ -328,6 +329,26 @@ def test_api_page_lists_every_public_name():
         if isinstance(value, Signal)
     }
     assert sorted(f"{owner.__name__}.{name}" for owner, name in public - listed) == []
+
+
+def test_release_snapshot_records_every_public_name():
+    public = {
+        (owner.__name__, name)
+        for owner, name in published_names()
+        if inspect.ismodule(owner)
+    }
+    for path in (ROOT / "docs").glob("*.md"):
+        imports = r"from (django_leasequeue\S*) import (\([^)]+|[\w, ]+)"
+        for module, names in re.findall(imports, path.read_text()):
+            public |= {(module, name) for name in re.findall(r"\w+", names)}
+    recorded = snapshot.taken()["names"]
+    missing = {
+        f"{module}.{name}"
+        for module, name in public
+        if name not in recorded.get(module, ())
+        and module not in snapshot.NEED_DJANGO_TASKS
+    }
+    assert missing - recorded.keys() == set(), "Add these to snapshot.MODULES."
 
 
 def test_api_page_shows_the_real_signatures():
