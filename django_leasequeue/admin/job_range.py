@@ -15,7 +15,10 @@ from django.utils import timezone
 
 from django_leasequeue import db
 from django_leasequeue.admin import base
-from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.db.bounded_reads import (
+    get_distinct_values,
+    get_pending_index_ranges,
+)
 from django_leasequeue.jobs.obstacles import (
     PendingState,
     get_filter_for_pending_state,
@@ -27,7 +30,7 @@ from django_leasequeue.monitoring.error_candidates import (
 )
 from django_leasequeue.monitoring.error_groups import MAX_EXAMINED_JOBS
 from django_leasequeue.parsing import parse_time
-from django_leasequeue.states import FINAL, Blocked, Status
+from django_leasequeue.states import FINAL, Status
 
 
 class InvalidTimeParameter(IncorrectLookupParameters):
@@ -346,34 +349,25 @@ def _find_pending_job_ids(
         if filters.state is None
         else jobs.filter(get_filter_for_pending_state(filters.state))
     )
-    limited = jobs_in_state.filter(
-        status=Status.PENDING,
-        limits__isnull=False,
-        blocked__in=(Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE),
-    )
-    # Tell MySQL which index to use for pending jobs that have a rate limit or several
-    # concurrency keys. Other databases have a separate index for such jobs.
-    limited = db.force_index(limited, "leasequeue_claim")
-    ids = {*limited.values_list("pk", flat=True)[: base.MAX_LISTED_JOBS + 1]}
-    yield JobIdsFromDatabaseIndex(ids, is_exact, len(ids) <= base.MAX_LISTED_JOBS)
+    names = []
     if filters.state != PendingState.BLOCKED:
         names = get_queue_names(jobs) if filters.queue is None else [filters.queue]
-        lanes = [
-            {"suspect": suspect, "queue": name}
-            for name in _select_queues_for_state(names, filters.state, jobs.db)
-            for suspect in (0, 1)
-        ]
-        ids, is_complete = _read_job_ids_from_index(
-            jobs_in_state, "leasequeue_claim", lanes, MAX_INDEX_ENTRIES_READ
-        )
-        yield JobIdsFromDatabaseIndex(
-            ids, has_no_task_filter, is_complete and len(names) < MAX_QUEUES
-        )
-    if filters.state in (None, PendingState.BLOCKED):
-        ids, is_complete = _read_job_ids_from_index(
-            jobs, "leasequeue_awaits_slot", [{}], base.MAX_LISTED_JOBS
-        )
-        yield JobIdsFromDatabaseIndex(ids, is_exact, is_complete)
+    queues = _select_queues_for_state(names, filters.state, jobs.db)
+    includes_blocked = filters.state in (None, PendingState.BLOCKED)
+    for index, ranges in get_pending_index_ranges(queues).items():
+        if index == "leasequeue_claim":
+            ids, is_complete = _read_job_ids_from_index(
+                jobs_in_state, index, ranges, MAX_INDEX_ENTRIES_READ
+            )
+            yield JobIdsFromDatabaseIndex(
+                ids, has_no_task_filter, is_complete and len(names) < MAX_QUEUES
+            )
+        elif includes_blocked or index != "leasequeue_awaits_slot":
+            ids, is_complete = _read_job_ids_from_index(
+                jobs_in_state, index, ranges, base.MAX_LISTED_JOBS * len(ranges)
+            )
+            yield JobIdsFromDatabaseIndex(ids, is_exact, is_complete)
+    if includes_blocked:
         waits = GroupWait.objects.using(jobs.db).order_by()
         ids = {*waits.values_list("job_id", flat=True)[: base.MAX_LISTED_JOBS + 1]}
         yield JobIdsFromDatabaseIndex(ids, False, len(ids) <= base.MAX_LISTED_JOBS)

@@ -6,6 +6,7 @@ queue's jobs is inspected.
 
 import contextlib
 from collections.abc import Iterable, Iterator
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from django.core.checks import CheckMessage
@@ -15,7 +16,10 @@ from django.db.models import QuerySet
 from django_leasequeue import db
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
-from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.db.bounded_reads import (
+    get_distinct_values,
+    get_pending_index_ranges,
+)
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
@@ -164,19 +168,16 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
 def _sample_pending_jobs(using: str, limit: int) -> Iterator[QuerySet[Job]]:
     """Yield querysets that together cover a sample of up to `limit` pending jobs, ordered by id.
 
-    Jobs that aren't blocked are sampled first, in equal shares from each queue. Any
-    remaining room goes to jobs that wait for a concurrency limit or a group.
+    Each index range contributes equally, so that one backlog doesn't hide other jobs.
     """
     jobs = Job.objects.using(using)
     queues = get_distinct_values(Job._meta.db_table, "queue", _MAX_QUEUES, using)
-    lanes = [
-        {"suspect": suspect, "queue": queue} for queue in queues for suspect in (0, 1)
-    ]
-    jobs_per_lane = max(limit // max(len(lanes), 1), 1)
-    parts = db.get_first_pks(jobs, "leasequeue_claim", lanes, jobs_per_lane)
-    parts += db.get_first_pks(jobs, "leasequeue_awaits_slot", [{}], limit)
     waits = GroupWait.objects.using(using).order_by().values_list("job_id", flat=True)
-    ids = sorted([pk for part in [*parts, waits[:limit]] for pk in part][:limit])
+    parts = [list(waits[:limit])]
+    for index, ranges in get_pending_index_ranges(queues).items():
+        jobs_per_range = max(limit // max(len(ranges), 1), 1)
+        parts += db.get_first_pks(jobs, index, ranges, jobs_per_range)
+    ids = sorted([pk for pks in zip_longest(*parts) for pk in pks if pk][:limit])
     for start in range(0, len(ids), _BATCH_SIZE):
         batch = ids[start : start + _BATCH_SIZE]
         yield db.filter_by_ids(jobs, batch, status=Status.PENDING).order_by("pk")

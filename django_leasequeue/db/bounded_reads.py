@@ -17,10 +17,31 @@ from django_leasequeue.db.index_hints import force_index
 from django_leasequeue.db.meta import get_column
 from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
 from django_leasequeue.private_api.querysets import compile_select, with_table_hint
-from django_leasequeue.states import Status
+from django_leasequeue.states import Blocked, Status
 
 # Maximum number of SELECTs in one UNION. SQLite allows 500.
 MAX_UNION_SELECTS = 200
+
+
+def get_pending_index_ranges(queues: Sequence[str]) -> dict[str, list[dict[str, Any]]]:
+    """Return the filters that cover the pending jobs, by the name of their index.
+
+    `queues` restricts only "leasequeue_claim". Jobs that wait for a group or for other
+    jobs are in none of these ranges, and have a GroupWait row instead.
+    """
+    return {
+        "leasequeue_claim": [
+            {"suspect": suspect, "queue": queue}
+            for suspect in (0, 1)
+            for queue in queues
+        ],
+        "leasequeue_limited": [
+            {"blocked": Blocked.NOT_BLOCKED_WITH_LIMITS.value},
+            {"blocked": Blocked.AWAITS_TURN_IN_LINE.value},
+        ],
+        # The redundant condition makes SQLite use an index range scan.
+        "leasequeue_awaits_slot": [{"concurrency_key__gt": ""}],
+    }
 
 
 def count_up_to_limit(

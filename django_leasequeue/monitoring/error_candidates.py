@@ -7,7 +7,10 @@ from typing import Any, NamedTuple
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.db.bounded_reads import (
+    get_distinct_values,
+    get_pending_index_ranges,
+)
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.failure_counts import MAX_FAILING_TASKS
 from django_leasequeue.states import Blocked, Status
@@ -83,19 +86,8 @@ def find_pending_jobs(
         if queue is None
         else [queue]
     )
-    queues = [
-        {"suspect": suspect, "queue": name}
-        for name in names[:MAX_QUEUES]
-        for suspect in (0, 1)
-    ]
-    with_limits = (Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE)
-    ranges_by_index: dict[str, list[dict[str, Any]]] = {
-        "leasequeue_claim": queues,
-        "leasequeue_limited": [{"blocked": value} for value in with_limits],
-        "leasequeue_awaits_slot": [{"concurrency_key__gt": ""}],
-    }
     ids, is_complete = set[int](), len(names) <= MAX_QUEUES
-    for index, ranges in ranges_by_index.items():
+    for index, ranges in get_pending_index_ranges(names[:MAX_QUEUES]).items():
         found, truncated = _read_shares(jobs, index, ranges, limit)
         ids.update(found)
         is_complete = is_complete and not truncated

@@ -9,17 +9,20 @@ import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import chain
+from itertools import chain, groupby
 from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.db.bounded_reads import (
+    get_distinct_values,
+    get_pending_index_ranges,
+)
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.models import Job
-from django_leasequeue.states import FINAL, Blocked, Status
+from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
 from django_leasequeue.workflows.dependencies import get_group_wait_queryset
@@ -270,12 +273,10 @@ def _get_index_ranges(
         return
     queues = get_distinct_values(table, "queue", limit, rows.db)
     yield "leasequeue_lease", [{}], []
-    yield "leasequeue_awaits_slot", [{}], []
-    for suspect in (0, 1):
-        lanes = [{"suspect": suspect, "queue": queue} for queue in queues]
-        yield "leasequeue_claim", lanes, []
-    states = (Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE)
-    yield "leasequeue_limited", [{"blocked": state.value} for state in states], []
+    for index, ranges in get_pending_index_ranges(queues).items():
+        # Suspects are rare, so their ranges must not take half of the sample.
+        for _, part in groupby(ranges, lambda where: where.get("suspect")):
+            yield index, list(part), []
 
 
 # --- Counting

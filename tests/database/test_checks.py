@@ -22,7 +22,7 @@ from django_leasequeue.checks.servers import check_group_replication
 from django_leasequeue.db import group_replication
 from django_leasequeue.management.commands import runjobs
 from django_leasequeue.models import GroupWait, Queue
-from django_leasequeue.states import Blocked
+from django_leasequeue.states import NO_DEPENDENCY_STATES, Blocked
 from django_leasequeue.tasks import registry
 from tests.models import Effect
 from tests.support.factories import JobFactory
@@ -100,13 +100,21 @@ def test_checks_are_registered(settings):
 
 def test_w115_pending_jobs_of_unknown_task():
     first = JobFactory(task="shop.tasks.gone")
-    for blocked in (0, Blocked.AWAITS_SLOT, Blocked.AWAITS_GROUP):
-        other = JobFactory(task="shop.tasks.gone", blocked=blocked)
-    GroupWait.objects.create(job=other, group="g")
+    for blocked in Blocked:
+        has_limits = blocked >= Blocked.NOT_BLOCKED_WITH_LIMITS
+        other = JobFactory(
+            task="shop.tasks.gone",
+            blocked=blocked,
+            concurrency_key="k",
+            concurrency_limit=1,
+            limits=[{"key": "k", "limit": 1, "per": 1}] if has_limits else None,
+        )
+        if blocked not in NO_DEPENDENCY_STATES:
+            GroupWait.objects.create(job=other, group="g")
     JobFactory(task="shop.tasks.ended", succeeded=True)
     [message] = run_server_checks()
     assert message_ids([message]) == ["W115"]
-    assert "has 4 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
+    assert "has 8 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
     assert f"for example job {first.pk}." in message.msg
     assert "--task shop.tasks.gone" in message.hint
 

@@ -485,11 +485,7 @@ def test_stale_job_checks_read_a_sample(monkeypatch):
         assert tables.find_unknown_tasks("other") == [("gone.task", 1, gone.pk, "")]
         [misfit] = tables.find_argument_mismatches("other")
     assert (misfit.example_job_id, misfit.job_count) == (bad_args_job.pk, 1)
-    # SQLite reports reading from the start of a partial index as a scan.
-    head = {"leasequeue_awaits_slot"}
-    assert_cheap(
-        [one for one in seen if one.indexes != head or one.rows_read > MAX_ROWS_READ]
-    )
+    assert_cheap(seen)
 
 
 # --- Dispatch
