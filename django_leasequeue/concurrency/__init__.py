@@ -194,10 +194,10 @@ def validate_key_format(
     for _, name, spec, conversion in parts:
         if name is None:
             continue
-        if not name.isidentifier() or spec or conversion:
+        if not name.isidentifier() or spec or conversion not in (None, "s"):
             raise ValueError(
                 f"{description} may contain only plain argument names, such as {{tenant_id}}: no "
-                "attributes, no items, nothing after ':' or '!'."
+                "attributes, no items, no format after ':'."
             )
         if name not in argument_names:
             raise ValueError(

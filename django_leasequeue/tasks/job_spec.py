@@ -30,7 +30,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.shares import ShareOption, as_share, share_to_column_values
-from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks import key_warnings, registry, serialization
 from django_leasequeue.tasks.arguments import (
     dump_typed_arguments,
     may_have_annotated_values,
@@ -313,6 +313,8 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         values |= share_to_column_values(
             as_share(spec.share) or task.get_share_for_args(*key_arguments)
         )
+    if dedup or "share" in values or limits is not _COLUMN_VALUES_WITHOUT_LIMITS:
+        _warn_about_keys(spec, task, dedup, args_text, kwargs_text)
     delay, run_at = clean_start_time(spec.delay, spec.run_at)
     size = len(args_text) + len(kwargs_text)
     for value in stored.values():
@@ -341,6 +343,39 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         if task.atomic
         else None,
     )
+
+
+def _warn_about_keys(
+    spec: JobSpec,
+    task: TaskOptions,
+    dedup: Dedup | None,
+    args_text: str,
+    kwargs_text: str,
+) -> None:
+    """Warn about unfilled placeholders, and about keys that differ for equal arguments."""
+    literals, templates = [dedup.id] if dedup else [], list[str]()
+    for name in ("concurrency", "rate", "share"):
+        if (option := getattr(spec, name)) is not None:
+            literals += _get_keys(option)
+        elif option := getattr(task, name):
+            templates += _get_keys(option)
+    for key in literals:
+        if "{" in key:
+            key_warnings.warn_about_placeholders(task, key, args_text + kwargs_text)
+    values = (*spec.args, *(spec.kwargs or {}).values())
+    if any(isinstance(value, key_warnings.AMBIGUOUS_TYPES) for value in values):
+        key_warnings.warn_about_key_spelling(
+            task, templates, spec.args, spec.kwargs or {}
+        )
+        if dedup and spec.dedup is None:
+            key_warnings.warn_about_dedup_spelling(
+                task, dedup.id, *_load_task_arguments(task, args_text, kwargs_text)
+            )
+
+
+def _get_keys(option: Any) -> list[str]:
+    items = option if isinstance(option, (list, tuple)) else [option]
+    return [item if isinstance(item, str) else item.key for item in items]
 
 
 def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:

@@ -81,9 +81,9 @@ def test_invalid_dispatch_stores_nothing(shared):
 
 
 def test_each_job_of_a_batch_gets_its_own_key(shared):
-    literal = shared.using(share="{tenant}")
+    literal = shared.using(share="{other}")
     Job.objects.dispatch_many([shared.spec(1), shared.spec(2), literal.spec(3)])
-    assert stored_shares() == [("tenant:1", 2), ("tenant:2", 2), ("{tenant}", 1)]
+    assert stored_shares() == [("tenant:1", 2), ("tenant:2", 2), ("{other}", 1)]
 
 
 def test_new_arguments_change_only_a_derived_share(shared):

@@ -35,7 +35,8 @@ def test_keys(page):
     wider = tasks.sync_seller.using(concurrency=tasks.Concurrency("import", limit=2))
     assert key_and_limit(wider.dispatch(1)) == ("import", 2)
     braces = tasks.sync_seller.using(concurrency="{seller_id}")
-    assert key_and_limit(braces.dispatch(1)) == ("{seller_id}", 1)
+    with pytest.warns(RuntimeWarning, match="not filled in"):
+        assert key_and_limit(braces.dispatch(1)) == ("{seller_id}", 1)
     run_jobs()
     page.shop.payments.refund.assert_called_once_with("ch_1")
 
