@@ -43,7 +43,8 @@ class Dedup:
     The other options set what a duplicate dispatch does to the existing job:
 
     - `extend`: restart its `ttl` period, keeping the original length.
-    - `replace`: if it is pending, replace its arguments, but not its due time.
+    - `replace`: if it is pending, replace its arguments, but not its due time. Its
+      priority, max_attempts, timeout and meta are replaced if the duplicate passes them.
     - `postpone`: with `replace`, also set its due time to the duplicate's `delay` or
       `run_at`, or else to now.
     - `rerun`: if it is running or has recorded steps, run it once more after it

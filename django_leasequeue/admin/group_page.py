@@ -26,7 +26,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.monitoring import group_list
 from django_leasequeue.monitoring.workflow_stages import get_workflow
 from django_leasequeue.states import Status
-from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
+from django_leasequeue.tasks.job_spec import CELERY_PREFIX, MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.time_formats import format_local_time
 
 
@@ -120,7 +120,7 @@ class GroupPageAdmin(JobResumeAdmin):
             ],
             "first_url": "from" in request.GET and get_link(),
             "next_url": page.next_start and get_link(**{"from": page.next_start}),
-            "celery_url": get_link(q=group_list.CELERY_PREFIX),
+            "celery_url": get_link(q=CELERY_PREFIX),
         }
         return TemplateResponse(request, "admin/leasequeue/groups.html", context)
 

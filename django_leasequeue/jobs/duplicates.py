@@ -17,7 +17,8 @@ from django.db.models import F, Q, QuerySet, Value
 from django.db.models.functions import Greatest
 
 from django_leasequeue import db, dedup
-from django_leasequeue.concurrency import slots
+from django_leasequeue.caller_warnings import warn_at_caller
+from django_leasequeue.concurrency import get_job_limits, parse_limits, slots
 from django_leasequeue.dedup import (
     DispatchOutcome,
     annotate_dedup_window_and_expiry,
@@ -31,7 +32,7 @@ from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob
+from django_leasequeue.tasks.job_spec import CELERY_PREFIX, DedupKey, PreparedJob
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -212,6 +213,14 @@ def get_duplicate_action(
         }
         columns |= _get_changed_limit_columns(prepared, holder)
         columns |= _get_changed_share_columns(prepared, holder)
+        columns |= _get_changed_options(prepared, holder)
+        if "priority" in columns:
+            # A turn and a place in a waiting line belong to the old priority.
+            columns["run_at"] = DUE_AT
+            if holder.limits is not None:
+                columns["blocked"] = row_updates.unblock_from_limits_expression(
+                    prepared.limits
+                )
         # The job takes over the expiry of the dispatch that supplied its new arguments.
         columns["expires_at"] = prepared.expires_at
         if with_steps:
@@ -237,6 +246,7 @@ def get_duplicate_action(
             columns |= {
                 "next_args": prepared.values["args"],
                 "next_kwargs": prepared.values["kwargs"],
+                **_get_changed_options(prepared, holder),
             }
     elif holder.expires_at is not None and _may_expire_while_claimed(holder):
         # The existing job will do the work of this dispatch, so it must not expire
@@ -303,6 +313,48 @@ def _get_changed_share_columns(prepared: PreparedJob, holder: Job) -> dict[str, 
     return columns | {"run_at": DUE_AT}
 
 
+def _get_changed_options(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
+    """Return the options that were passed to the duplicate, and differ from the job's."""
+    return {
+        name: value
+        for name, value in (prepared.replacing_options or {}).items()
+        if value != getattr(holder, name)
+        and not (name == "meta" and _is_sent_by_celery(prepared, holder))
+    }
+
+
+def _is_sent_by_celery(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether `group` and `meta` describe a Celery message, not a caller's choice."""
+    groups = prepared.values.get("group"), holder.group
+    return any(group and group.startswith(CELERY_PREFIX) for group in groups)
+
+
+def _warn_about_ignored_options(
+    prepared: PreparedJob, holder: Job, outcome: DispatchOutcome
+) -> None:
+    """Warn if the job will do a duplicate's work without some of the duplicate's options."""
+    values, cures = prepared.values, {}
+    group = values.get("group", holder.group)
+    if group != holder.group and not _is_sent_by_celery(prepared, holder):
+        cures["group"] = "Make the group part of the dedup id."
+    if not prepared.required_dedup.replace:
+        for name in _get_changed_options(prepared, holder):
+            cures[name] = "Add replace=True to the Dedup."
+    elif outcome is DispatchOutcome.RERUN:
+        # A run must free the same slots that it has taken, so its keys can't change.
+        keys = {limit.key for limit in parse_limits(prepared.limits)}
+        keys |= {values["concurrency_key"], values.get("share")}
+        if keys - {None, holder.share, *(old.key for old in get_job_limits(holder))}:
+            cures["concurrency, rate or share key"] = (
+                "Make the key part of the dedup id."
+            )
+    for name, cure in cures.items():
+        warn_at_caller(
+            f"A duplicate dispatch of {holder.task!r} ignores its {name}, because the "
+            f"existing job keeps its own. {cure}"
+        )
+
+
 def must_lock_existing_job(
     holder: Job, dispatches: list[PreparedJob], in_caller_transaction: bool
 ) -> bool:
@@ -342,6 +394,8 @@ def apply_duplicate_to_locked_job(
 
     The caller must have locked the job.
     """
+    if action.outcome in (DispatchOutcome.REPLACED, DispatchOutcome.RERUN):
+        _warn_about_ignored_options(prepared, holder, action.outcome)
     if (
         action.outcome is DispatchOutcome.REPLACED
         and not prepared.required_dedup.postpone

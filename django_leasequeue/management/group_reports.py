@@ -17,6 +17,7 @@ from django_leasequeue.management.job_selection import (
 )
 from django_leasequeue.monitoring import group_list
 from django_leasequeue.states import Status
+from django_leasequeue.tasks.job_spec import CELERY_PREFIX
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import groups
 
@@ -141,9 +142,7 @@ def list_groups(context: CommandContext) -> str | None:
             "There are too many such jobs to read them all, so groups may be missing."
         )
     if page.skipped_celery_groups:
-        write(
-            f"To list the groups of Celery tasks, use --search {group_list.CELERY_PREFIX}"
-        )
+        write(f"To list the groups of Celery tasks, use --search {CELERY_PREFIX}")
     if page.next_start is not None:
         write(f"To continue, use --start={quote(page.next_start)}")
     return None

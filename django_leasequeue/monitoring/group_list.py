@@ -23,7 +23,7 @@ from django_leasequeue.db.bounded_reads import (
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
+from django_leasequeue.tasks.job_spec import CELERY_PREFIX, MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
 from django_leasequeue.workflows.dependencies import get_group_wait_queryset
 
@@ -50,9 +50,6 @@ MAX_SAMPLED_JOBS = 5_000
 MAX_INDEX_RANGES = 200
 # Maximum number of queries for the labels of one page.
 MAX_LABEL_READS = 20
-# The Celery bridge gives each job a group of its own. These groups would bury all others,
-# so they are only listed when they are searched for.
-CELERY_PREFIX = "celery:"
 # This label sorts after all generated Celery ids, in any collation.
 _AFTER_CELERY_LABELS = f"{CELERY_PREFIX}zzzz"
 
@@ -164,6 +161,8 @@ def get_newest_members(rows: QuerySet[Job], labels: list[str]) -> QuerySet[Job]:
 
 
 def _is_skipped(label: str, prefix: str) -> bool:
+    # The Celery bridge gives each job a group of its own. These groups would bury all others,
+    # so they are only listed when they are searched for.
     return not prefix.startswith(CELERY_PREFIX) and label.startswith(CELERY_PREFIX)
 
 

@@ -69,6 +69,8 @@ AfterOption: TypeAlias = (
 # have a given pair.
 DedupKey: TypeAlias = tuple[str, str]
 MAX_GROUP_LABEL_LENGTH = 255
+# The Celery bridge stores each task's id as a group label with this prefix.
+CELERY_PREFIX = "celery:"
 NO_DELAY = timedelta(0)
 _COLUMN_VALUES_WITHOUT_LIMITS = limits_to_column_values([])
 # The range of integers that a JSON column stores unchanged on every database. MySQL
@@ -221,6 +223,8 @@ class PreparedJob:
     sqlite_timeout_error: str | None = None
     # The value for Job.trace_context. Set by monitoring/tracing.py.
     trace_context: dict[str, Any] | None = None
+    # The options that a duplicate passes on to the existing job, by column name.
+    replacing_options: dict[str, Any] | None = None
 
     @property
     def expires_at(self) -> datetime | db.DatabaseNow | None:
@@ -342,7 +346,21 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         sqlite_timeout_error=get_sqlite_timeout_error(task, queue, timeout)
         if task.atomic
         else None,
+        replacing_options=_get_replacing_options(task, stored | {"timeout": timeout})
+        if dedup and (dedup.replace or dedup.rerun)
+        else None,
     )
+
+
+def _get_replacing_options(task: TaskOptions, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the priority, attempts, timeout and meta, as far as the caller chose them."""
+    return {
+        name: value
+        for name in ("priority", "max_attempts", "timeout", "meta")
+        if (value := given.get(name)) not in (None, {})
+        # Other frameworks pass the task's own values with every dispatch.
+        and not (task.sender and value == getattr(task, name, None))
+    }
 
 
 def _warn_about_keys(

@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_leasequeue import Concurrency, Rate, Share
+from django_leasequeue import Concurrency, Dedup, Rate, Share
 from django_leasequeue.contrib.celery import registration
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import tracing
@@ -106,6 +106,21 @@ def test_dedup_function_gets_the_real_arguments_of_a_pickle(configure, celery_ta
     task = celery_task(leasequeue=options, serializer="pickle")(synchronise)
     task.delay({"id": 7, "name": "a"}), task.delay({"id": 7}), task.delay({"id": 8})
     assert Job.objects.count() == 2
+
+
+def test_replacing_send_keeps_the_identity_of_the_job():
+    options = {"dedup": Dedup("once", replace=True)}
+    first = echo.apply_async((1,), leasequeue=options)
+    identity = Job.objects.values("group", "meta").get()
+    second = echo.apply_async((2,), leasequeue=options, headers={"a": 1})
+    assert Job.objects.values("group", "meta").get() == identity
+    run_all()
+    assert first.get() == second.get() == 2
+
+
+def test_placeholder_in_a_send_warns():
+    with pytest.warns(RuntimeWarning, match="not filled in"):
+        echo.apply_async((1,), leasequeue={"concurrency": "k:{value}"})
 
 
 def test_dedup_id_of_a_send():

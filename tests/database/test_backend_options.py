@@ -255,6 +255,13 @@ def test_duplicate_enqueue_returns_existing_result():
     assert Job.objects.get().suppressed == 1
 
 
+def test_dedup_replace_applies_only_an_overridden_priority():
+    newest = tasks.echo.using(dedup=Dedup("x", replace=True))
+    for variant in (newest, newest.using(priority=9), newest):
+        variant.enqueue(1)
+    assert Job.objects.get().priority == 9
+
+
 def test_dedup_replace_and_conflict():
     changed = tasks.echo.using(dedup=Dedup("x", replace=True))
     first = changed.enqueue(1)

@@ -116,7 +116,7 @@ def test_old_job_still_runs_after_window_expires():
     assert {job.id for job in claim()} == {old.pk, new.job.pk}
 
 
-def test_replace_changes_only_arguments():
+def test_replace_changes_only_arguments_and_passed_options():
     """replace=True doesn't change the priority, the queue or (without postpone) run_at."""
     first = dispatch(delay=10).job
     before = row(first)
@@ -124,7 +124,7 @@ def test_replace_changes_only_arguments():
     assert (result.job.pk, result.outcome) == (first.pk, "replaced")
     after = row(first)
     changed = {name for name in after if after[name] != before[name]}
-    assert changed == {"args", "suppressed", "last_suppressed_at"}
+    assert changed == {"args", "priority", "suppressed", "last_suppressed_at"}
     assert dispatch(dedup=Dedup("k", replace=True), queue="other").added
 
 

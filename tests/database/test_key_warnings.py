@@ -31,9 +31,9 @@ def limit_options(key):
 def test_placeholder_in_a_dispatch_warns_before_anything_is_stored(key):
     with temporary_task(book) as task:
         for options in [*limit_options(key), {"dedup": Dedup(key)}]:
-            with pytest.raises(RuntimeWarning, match="contains {value}"):
+            with pytest.raises(RuntimeWarning, match=r"contains {value}"):
                 task.using(**options).dispatch(1)
-            with pytest.raises(RuntimeWarning, match="contains {value}"):
+            with pytest.raises(RuntimeWarning, match=r"contains {value}"):
                 Job.objects.dispatch_many([task.using(**options).spec(1)])
     assert not Job.objects.exists()
 
@@ -51,7 +51,7 @@ def test_placeholder_in_a_schedule_warns_during_checks():
     rule = every(hours=1, args=[1], concurrency="k:{value}")
     with (
         temporary_task(book, schedule=rule),
-        pytest.warns(RuntimeWarning, match="contains {value}"),
+        pytest.warns(RuntimeWarning, match=r"contains {value}"),
     ):
         check_schedules()
 

@@ -358,9 +358,16 @@ class Model:
         if job.expires_at is not None and job.expires_at <= job.run_at:
             raise ExpectedError("ValueError")
         if holder := self._get_dedup_holder(job.queue, job.dedup_id):
-            return holder.name, self._apply_duplicate(
-                holder, job, **spec.get("dedup", {})
-            )
+            rules = spec.get("dedup", {})
+            outcome = self._apply_duplicate(holder, job, **rules)
+            if rules.get("replace") and outcome in ("replaced", "rerun"):
+                priority = holder.priority
+                for name in ("priority", "max_attempts", "timeout", "meta"):
+                    if name in spec and spec[name] != {}:
+                        setattr(holder, name, spec[name])
+                if outcome == "replaced" and holder.priority != priority:
+                    holder.turn = None
+            return holder.name, outcome
         if any(
             isinstance(predecessor, int) and predecessor not in self.jobs
             for predecessor in job.after

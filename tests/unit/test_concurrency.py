@@ -143,7 +143,8 @@ def test_dispatch_overrides_task_and_task_overrides_queue(settings):
     with temporary_task(sync, name="own", queue="mail", concurrency=own) as task:
         assert found(task) == ("7", 3)
         given = Concurrency("{tenant_id}", limit=4)
-        assert found(task, concurrency=given) == ("{tenant_id}", 4)
+        with pytest.warns(RuntimeWarning, match="not filled in"):
+            assert found(task, concurrency=given) == ("{tenant_id}", 4)
 
 
 @pytest.mark.parametrize("wrong", [0, -1, True, "2", 1.5])

@@ -1,0 +1,66 @@
+"""Tests for the options that a duplicate with `replace` or `rerun` passes on."""
+
+import pytest
+from django.db import transaction
+
+from django_leasequeue import Dedup, Rate
+from django_leasequeue.models import Job
+from django_leasequeue.testing import moving_clock
+from tests.support.job_rows import claim, row, settle_with_retry
+from tests.tasks import add
+
+OPTIONS = {"priority": 5, "max_attempts": 7, "timeout": 9, "meta": {"user": 2}}
+newest = add.using(dedup=Dedup("id", replace=True, rerun=True))
+
+
+@pytest.mark.parametrize("outcome", ["replaced", "rerun"])
+def test_passed_options_are_replaced_and_omitted_ones_kept(outcome):
+    newest.using(priority=1, meta={"old": 1}).dispatch(1, 1)
+    running = claim() if outcome == "rerun" else []
+    with transaction.atomic():
+        assert newest.using(**OPTIONS).dispatch(2, 2).outcome == outcome
+    newest.dispatch(3, 3)
+    for job in running:
+        settle_with_retry(job)
+    assert Job.objects.pending().values("args", *OPTIONS).get() == {
+        "args": [3, 3],
+        **OPTIONS,
+    }
+
+
+def test_batch_can_restore_the_defaults():
+    plain = newest.using(priority=0, timeout=None)
+    Job.objects.dispatch_many([newest.using(**OPTIONS).spec(1, 1), plain.spec(2, 2)])
+    assert Job.objects.values_list("priority", "timeout").get() == (0, 0)
+
+
+def test_new_priority_moves_the_job_up_in_its_waiting_line():
+    rate = Rate("api", 1, per=60)
+    with moving_clock() as clock:
+        for task in (add, add, newest):
+            task.using(rate=rate).dispatch(1, 1)
+        assert len(claim()) == 1
+        job, _ = newest.using(rate=rate, priority=9).dispatch(2, 2)
+        assert not claim()
+        clock.move(61)
+        assert [claimed.id for claimed in claim()] == [job.pk]
+
+
+@pytest.mark.parametrize(
+    "options, message",
+    [
+        ({"group": "other"}, "group"),
+        ({"concurrency": "other"}, "key part of the dedup id"),
+        ({"rate": Rate("other", 1, per=1)}, "key part of the dedup id"),
+        ({"dedup": Dedup("id", rerun=True), "priority": 1}, "priority.*replace=True"),
+    ],
+)
+def test_ignored_option_warns_before_anything_is_written(options, message):
+    usual = newest.using(group="g", concurrency="k", priority=3)
+    job, _ = usual.dispatch(1, 1)
+    claim()
+    usual.dispatch(2, 2)
+    before = row(job)
+    with pytest.raises(RuntimeWarning, match=message):
+        usual.using(**options).dispatch(3, 3)
+    assert row(job) == before
