@@ -7,7 +7,8 @@ input has two plausible meanings.
 import json
 import re
 from collections import Counter
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import UTC, date, datetime, time
 from typing import Any
 
 from django.utils import timezone
@@ -120,11 +121,19 @@ _ISO_DATE_PATTERN = r"(?:\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d(?:-?\d)?)"
 # fromisoformat() alone is too lenient. It treats a fraction of an hour or minute as a
 # fraction of a second, and accepts any character after the date as the separator, even
 # a digit or "+".
-_ISO_DATETIME_RE = re.compile(
-    rf"{_ISO_DATE_PATTERN}(?:[T _-](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
-    r"(?: ?(?:Z|[+-]\d\d(?::?[0-5]\d){0,2}))?)?",
-    re.ASCII | re.IGNORECASE,
+_ISO_TIME_PATTERN = (
+    r"(?:\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
+    r"(?: ?(?:Z|[+-]\d\d(?::?[0-5]\d){0,2}))?"
 )
+# The pattern and an example for each class.
+_ISO_FORMATS: dict[type, tuple[str, str]] = {
+    date: (_ISO_DATE_PATTERN, "2049-07-01"),
+    time: (f"T?{_ISO_TIME_PATTERN}", "08:00"),
+    datetime: (
+        f"{_ISO_DATE_PATTERN}(?:[T _-]{_ISO_TIME_PATTERN})?",
+        "2049-07-01T08:00, or 2049-07-01T08:00+02:00",
+    ),
+}
 _DOTTED_TIME_RE = re.compile(
     rf"({_ISO_DATE_PATTERN}[T ])(\d\d?)[.,]([0-5]\d)", re.ASCII
 )
@@ -136,29 +145,30 @@ def parse_time(text: str) -> datetime:
 
     A date without a time means the start of that day.
     """
+    value = parse_iso(datetime, text)
+    if timezone.is_aware(value):
+        return value
+    if not re.fullmatch(_ISO_DATE_PATTERN, text.strip().upper()):
+        reject_ambiguous_local_time(value)
+    return timezone.make_aware(value)
+
+
+def parse_iso(cls: type[date | time], text: str) -> Any:
+    """Parse an ISO 8601 date, time or datetime. Without an offset, the value is naive."""
     stripped = text.strip()
     if dotted := _DOTTED_TIME_RE.match(stripped):
-        date, hour, digits = dotted.groups()
+        day, hour, digits = dotted.groups()
         clock = f"{hour:0>2}:{digits}"
         raise AmbiguousInput(
             f"{text!r} could mean {clock} or {hour}.{digits} hours after midnight; write "
-            f"{date}{clock}."
+            f"{day}{clock}."
         )
     reject_ambiguous_day_month(stripped)
-    match = _ISO_DATETIME_RE.fullmatch(stripped)
-    try:
-        value = datetime.fromisoformat(stripped.upper()) if match else None
-    except ValueError:
-        value = None
-    if match is None or value is None:
-        raise ValueError(
-            f"{text!r} is not a valid time; write 2049-07-01T08:00, or 2049-07-01T08:00+02:00."
-        )
-    if timezone.is_aware(value):
-        return value
-    if match["time"]:
-        reject_ambiguous_local_time(value)
-    return timezone.make_aware(value)
+    pattern, example = _ISO_FORMATS[cls]
+    if re.fullmatch(pattern, stripped, re.ASCII | re.IGNORECASE):
+        with suppress(ValueError):
+            return cls.fromisoformat(stripped.upper())
+    raise ValueError(f"{text!r} is not a valid time; write {example}.")
 
 
 def reject_ambiguous_day_month(text: str) -> None:
@@ -194,13 +204,37 @@ def reject_ambiguous_local_time(value: datetime) -> None:
 
 
 def parse_json(text: str) -> Any:
-    """Parse plain or typed JSON. Raise AmbiguousInput if an object has a duplicate key."""
+    """Parse plain or typed JSON. Raise AmbiguousInput for a duplicate key or an unclear time."""
     try:
-        return typed_json.loads(text, _reject_duplicate_keys)
+        return typed_json.loads(text, _reject_duplicate_keys, _clean_typed_time)
     except AmbiguousInput:
         raise
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{text!r} is not valid JSON: {error}.") from None
+        raise ValueError(
+            f"{text!r} is not valid JSON: {str(error).rstrip('.')}."
+        ) from None
+
+
+# The unambiguous ones among Django's formats: ISO 8601, "1 02:30:00", "2 days" and seconds.
+_TIMEDELTA_RE = re.compile(
+    rf"[-+]?PT?\d.*|[^:]+:\d+:[^:]+|-?\d+ days?|-?{_NUMBER_PATTERN}"
+)
+
+
+def _clean_typed_time(type_name: str, text: str) -> str:
+    """Apply the rules above to the string of a typed value, such as time("18:30")."""
+    if type_name == "timedelta" and not _TIMEDELTA_RE.fullmatch(text):
+        return f"{parse_duration(text):f}"
+    cls = next((cls for cls in _ISO_FORMATS if cls.__name__ == type_name), None)
+    if cls is None:
+        return text
+    iso, bracket, suffix = text.partition("[")
+    value, zone_name = parse_iso(cls, iso), suffix.removesuffix("]")
+    is_local = suffix and cls is datetime and timezone.is_naive(value)
+    if is_local and zone_name in typed_json.get_zone_names():
+        with timezone.override(zone_name):
+            parse_time(iso)  # Rejects a time that the clocks skip or repeat.
+    return f"{value.isoformat()}{bracket}{suffix}"
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

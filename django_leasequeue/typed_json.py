@@ -61,12 +61,12 @@ class _ScalarType(NamedTuple):
 _TIME_RE = re.compile(r"([^\[]+)(?:\[([^\]=]+)\])?(\[fold=1\])?")
 # ZoneInfo() opens a file or imports a package that is named after its argument, so it
 # is only called with the name of a real zone.
-_get_zone_names = cache(available_timezones)
+get_zone_names = cache(available_timezones)
 
 
 def _format_time(value: datetime | time) -> str:
     text, zone = value.isoformat(), value.tzinfo
-    if isinstance(zone, ZoneInfo) and zone.key in _get_zone_names():
+    if isinstance(zone, ZoneInfo) and zone.key in get_zone_names():
         text += f"[{zone.key}]"
     elif zone is not None and value.utcoffset() is None:
         raise ValueError("has a time zone without an offset: use a zoneinfo.ZoneInfo.")
@@ -86,7 +86,7 @@ def _parse_time(text: str) -> time:
     value = time.fromisoformat(iso).replace(fold=fold)
     if zone_name is None:
         return value
-    if zone_name not in _get_zone_names():
+    if zone_name not in get_zone_names():
         raise ValueError(text)
     return value.replace(tzinfo=ZoneInfo(zone_name))
 
@@ -98,7 +98,7 @@ def _parse_datetime(text: str) -> datetime:
         return value
     # The machine that wrote the value may have another version of the time zone
     # database. If the zone is unknown here, or has other rules, keep the instant.
-    if zone_name not in _get_zone_names():
+    if zone_name not in get_zone_names():
         if value.tzinfo is None:
             raise ValueError(text)
         return value
@@ -184,12 +184,15 @@ _TOKEN_RE = re.compile(rf'"(?:[^"\\]++|\\.)*+"?|{_NAME_PATTERN}\(?|\)')
 
 
 def loads(
-    text: str, build_dict: Callable[[list[tuple[str, Any]]], Any] = dict, **options: Any
+    text: str,
+    build_dict: Callable[[list[tuple[str, Any]]], Any] = dict,
+    clean: Callable[[str, str], str] | None = None,
+    **options: Any,
 ) -> Any:
     """Parse plain or typed JSON. Raise ValueError if it is invalid.
 
     `build_dict` is the `object_pairs_hook` of json.loads(), and `options` are its other
-    options.
+    options. `clean` takes a type's name and a value's string, and returns the string to parse.
     """
     try:
         hook = None if build_dict is dict else build_dict
@@ -217,7 +220,7 @@ def loads(
             # Mismatched brackets, as in `a(1], "b": [2)`, add keys to the object.
             if len(pairs) > 1:
                 raise plain_error
-            return _build_typed_value(*pairs[0][1])
+            return _build_typed_value(*pairs[0][1], clean=clean)
         return build_dict(pairs)
 
     rewritten = _TOKEN_RE.sub(rewrite_call_as_object, text)
@@ -230,7 +233,9 @@ def loads(
         raise plain_error from None
 
 
-def _build_typed_value(name: str, *values: Any) -> Any:
+def _build_typed_value(
+    name: str, *values: Any, clean: Callable[[str, str], str] | None
+) -> Any:
     if len(values) != 1:
         raise ValueError(f"{name}() takes one value")
     [value] = values
@@ -239,6 +244,8 @@ def _build_typed_value(name: str, *values: Any) -> Any:
         return AnnotatedValue(name, value)
     if not isinstance(value, str):
         raise ValueError(f"{name}() takes a string")
+    if clean is not None:
+        value = clean(name, value)
     try:
         return scalar.parse(value)
     except (ValueError, ArithmeticError):

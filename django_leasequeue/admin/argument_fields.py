@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from types import NoneType
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -122,9 +123,13 @@ _NOTATIONS: dict[type, Notation] = {
 _SCALAR_NOTATIONS: dict[type, Notation] = {
     Decimal: Notation(lambda text: Decimal(_check_number(text)), _NUMBER_HINT),
     UUID: Notation(UUID, _("Enter a UUID.")),
-    date: Notation(date.fromisoformat, _("Enter a date."), {"type": "date"}),
+    date: Notation(
+        partial(parsing.parse_iso, date), _("Enter a date."), {"type": "date"}
+    ),
     time: Notation(
-        lambda text: time.fromisoformat(_match(r"\d\d:\d\d(:\d\d(\.\d+)?)?", text)),
+        lambda text: parsing.parse_iso(
+            time, _match(r"\d\d:\d\d(:\d\d(\.\d+)?)?", text)
+        ),
         _("Enter a time of day."),
         {"type": "time"},
     ),

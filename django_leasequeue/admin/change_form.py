@@ -44,7 +44,7 @@ class _TypedJSONEncoder(json.JSONEncoder):
 class _TypedJSONDecoder(json.JSONDecoder):
     def decode(self, s: str, _w: Any = None) -> Any:
         try:
-            return typed_json.loads(s)
+            return parse_json(s)
         except ValueError as error:
             # This is the only exception that the form field reports as invalid input.
             raise json.JSONDecodeError(str(error), s, 0) from None
@@ -66,11 +66,10 @@ class JSONField(forms.JSONField):
         )
 
     def to_python(self, value: Any) -> Any:
-        """Parse the JSON, rejecting duplicate keys. Django would silently keep the last value."""
-        parsed = super().to_python(value)
-        if parsed and isinstance(value, str) and not self.disabled:
+        """Parse the JSON, and explain ambiguous input, which Django would only call invalid."""
+        if value and isinstance(value, str) and not self.disabled:
             _parse_or_raise_validation_error(self, parse_json, value)
-        return parsed
+        return super().to_python(value)
 
 
 class ISODateTimeField(forms.DateTimeField):

@@ -81,6 +81,6 @@ def _parse_value(text: str) -> Any:
     except ValueError:
         # The error would quote a value that the task may redact.
         raise usage_error(
-            "VALUE is not valid JSON, or repeats a key. A string needs double quotes, as in "
-            "'\"yes\"'."
+            "VALUE is not valid JSON, repeats a key or has an unclear time. A string needs "
+            "double quotes, as in '\"yes\"'."
         ) from None

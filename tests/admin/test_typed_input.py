@@ -23,6 +23,7 @@ def test_job_change_form_rejects_ambiguous_input(admin_client):
         ("run_at", "2049-12-24 18.30", "could mean 18:30 or"),
         ("run_at", "01/02/2049", "2049-01-02 or 2049-02-01"),
         ("run_at", "2049-10-31T02:30", "occurs twice in Europe/Berlin"),
+        ("args", '[datetime("2049-12-24T18.30"), 1]', "could mean 18:30 or"),
         ("kwargs", '{"a": 1, "b": 2, "a": 3}', "repeated, with 1 and 3"),
     ]:
         response = admin_client.post(f"{JOBS}{job.pk}/modify/", {field: text})

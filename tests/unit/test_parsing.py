@@ -10,6 +10,7 @@ from django.utils import timezone
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from django_leasequeue import typed_json
 from django_leasequeue.clock import MAX_DURATION_SECONDS
 from django_leasequeue.parsing import (
     get_non_duration_meaning,
@@ -235,3 +236,44 @@ def test_json_round_trips_unless_a_key_is_repeated(value):
     with pytest.raises(ValueError, match='"key" is repeated') as caught:
         parse_json(f'[{{"key": {text}, "other": 0, "key": 1.5}}]')
     assert f"{text} and 1.5" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'time("18.30")',
+        'time("18:30.5")',
+        'datetime("2049-01-31T18.30")',
+        'datetime("2049-01-31+01:00")',
+        'datetime("2049-10-31T02:30[Europe/Berlin]")',
+        'datetime("2049-03-28T02:30[Europe/Berlin]")',
+        'date("2049013118")',
+        'timedelta("1:30")',
+        'timedelta("3M")',
+    ],
+)
+def test_unclear_time_in_json_is_rejected(text):
+    with pytest.raises(ValueError, match="; write "):
+        parse_json(f'{{"when": [{text}]}}')
+
+
+@pytest.mark.parametrize("text", ["90m", "1.5h", "5400", "1:30:00", "PT90M"])
+def test_duration_in_json_has_several_notations(text):
+    assert parse_json(f'timedelta("{text}")').total_seconds() == 5400
+
+
+ZONES = st.none() | st.timezones()
+
+
+@seeded
+@given(
+    st.tuples(
+        st.dates(),
+        st.times(timezones=ZONES),
+        st.datetimes(timezones=ZONES),
+        st.timedeltas(),
+    )
+)
+def test_displayed_times_can_be_entered_again(values):
+    text = typed_json.dumps(values)
+    assert repr(parse_json(text)) == repr(typed_json.loads(text))
