@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from datetime import MINYEAR, UTC, date, datetime, time
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.conf import settings
@@ -18,6 +18,12 @@ from django.utils import timezone
 from django_leasequeue import db, typed_json
 from django_leasequeue.private_api.querysets import is_compiling_subquery
 
+if TYPE_CHECKING:
+    # Without type arguments, django-stubs takes a TextField's values for strings.
+    _AnyTextField = models.TextField[Any, Any]
+else:
+    _AnyTextField = models.TextField
+
 
 class ExactCharField(models.CharField):
     """A CharField compared exactly: case, accents and trailing spaces are significant."""
@@ -26,6 +32,24 @@ class ExactCharField(models.CharField):
         parameters = super().db_parameters(connection)
         parameters["collation"] = db.get_binary_collation(connection)
         return parameters
+
+
+class TaskNameField(ExactCharField):
+    """The name of a task. Lookups also accept the task itself."""
+
+    def to_python(self, value: Any) -> Any:
+        if not (callable(value) or hasattr(value, "using")):
+            return super().to_python(value)
+        # A Celery task has the full name itself, but a django.tasks task doesn't.
+        owner = getattr(value, "options", None) if hasattr(value, "using") else value
+        if name := getattr(owner, "name", None):
+            return name
+        raise TypeError(f"{value!r} is not a task. Pass the task itself, or its name.")
+
+    def deconstruct(self) -> tuple[str, str, Sequence[Any], dict[str, Any]]:
+        # Migrations see the base class, because the column definition is the same.
+        name, _, args, kwargs = super().deconstruct()
+        return name, "django_leasequeue.fields.ExactCharField", args, kwargs
 
 
 class UTCDateTimeField(models.DateTimeField):
@@ -146,7 +170,7 @@ _XML_SERIALIZER_MODULE = "django.core.serializers.xml_serializer"
 _FIXTURE_KEY = "\0typed"
 
 
-class JSONTextField(models.TextField):
+class JSONTextField(_AnyTextField):
     """A JSON value stored as ASCII text, so that it is read back exactly as written.
 
     Native JSON columns change values: jsonb returns 1e22 as an integer, MySQL turns

@@ -37,6 +37,8 @@ class EndedRun:
     worker: str
     #: The task's return value as wait() returns it, or None if it wasn't stored.
     result: Any = None
+    #: Why the return value wasn't stored, or None.
+    problem: str | None = None
     #: For a failed run, its entry in `job.errors`, with the keys exception_class,
     #: message, traceback, attempt, at and worker, and any log. Otherwise None.
     error: dict[str, Any] | None = None

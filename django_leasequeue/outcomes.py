@@ -9,8 +9,8 @@ from typing import Any
 class Succeeded:
     """The task returned normally.
 
-    `result` is the return value as a JSON string. If the value can't be stored,
-    `result` is None and `problem` gives the reason.
+    `result` is the return value as typed JSON, or as plain JSON for receivers of
+    job_settled. If the value can't be stored, `result` is None and `problem` gives the reason.
     """
 
     result: str | None = None

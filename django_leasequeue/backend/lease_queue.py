@@ -48,7 +48,7 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
-from django_leasequeue.tasks.serialization import dump
+from django_leasequeue.tasks.serialization import dump, stringify_keys
 from django_leasequeue.user_code import get_definition_site
 from django_leasequeue.worker.error_redaction import add_task_frame
 
@@ -220,7 +220,9 @@ def _normalize_arguments(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Convert the arguments to JSON types, or raise an error that names the invalid value."""
     try:
-        return to_json_types(args), to_json_types(kwargs)
+        return stringify_keys(to_json_types(args)), stringify_keys(
+            to_json_types(kwargs)
+        )
     except (TypeError, ValueError) as error:
         error_class = ValueError if isinstance(error, ValueError) else TypeError
         names = registry.get(task.module_path).positional_parameter_names
@@ -231,6 +233,7 @@ def _normalize_arguments(
                     label=label,
                     max_bytes=sys.maxsize,
                     names=names,
+                    convert=True,
                 )
             except (TypeError, ValueError) as problem:
                 raise error_class(f"{task.module_path}: {problem}") from None

@@ -19,10 +19,12 @@ from django_leasequeue.backend.framework import (
     TaskResultStatus,
 )
 from django_leasequeue.backend.task import build_django_task, copy_task
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.identity import get_job_lookup_kwargs
+from django_leasequeue.jobs.wait import get_result_warning
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.private_api.task_results import (
     RETURN_VALUE_FIELD_NAME,
@@ -78,6 +80,14 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
     """
 
     job_identity: dict[str, Any]
+    _result_warning = ""
+
+    @property
+    def return_value(self) -> Any:
+        """The task's return value. One that wasn't stored is None, with a warning."""
+        if self._result_warning:
+            warn_at_caller(self._result_warning)
+        return super().return_value
 
     # Load a field on first access. The fields use __slots__, so Python calls
     # __getattr__() for any that hasn't been set.
@@ -117,6 +127,7 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
         if not identity.items() <= getattr(current, "job_identity", identity).items():
             raise TaskResultDoesNotExist(self.id)
         _set_fields(self, {name: getattr(current, name) for name in _REFRESHED_FIELDS})
+        _set_fields(self, {"_result_warning": getattr(current, "_result_warning", "")})
 
 
 def result_from_job(job: Any, alias: str) -> JobResult:
@@ -136,6 +147,7 @@ def result_from_job(job: Any, alias: str) -> JobResult:
                 job.errors, job.pk, _get_cancelled_outcome(job)
             ),
             RETURN_VALUE_FIELD_NAME: job.result,
+            "_result_warning": get_result_warning(job),
             **_get_timestamps_and_workers(job),
         },
     )

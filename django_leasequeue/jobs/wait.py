@@ -15,6 +15,7 @@ from django.db import connections
 from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import (
@@ -160,8 +161,18 @@ def get_result_or_raise(job: Job) -> Any:
     if job.status == Status.FAILED:
         raise _build_job_failed_error(job)
     if job.result is None:
+        if warning := get_result_warning(job):
+            warn_at_caller(warning)
         return None
     return rebuild_result(registry.find(job.task), job.result)
+
+
+def get_result_warning(job: Job) -> str:
+    """Return the warning for a reader of a result that wasn't stored, or else ""."""
+    if job.status != Status.SUCCEEDED or job.result is not None:
+        return ""
+    reason = events.get_result_not_stored_reason(job.events, job.round)
+    return reason and f"The return value of {job.task} could not be stored: {reason}"
 
 
 def build_timeout_error(

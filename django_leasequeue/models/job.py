@@ -19,6 +19,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import history
 from django_leasequeue.bidi import escape_bidi_controls
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import MAX_KEY_LENGTH
@@ -27,6 +28,7 @@ from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.fields import (
     ExactCharField,
     JSONTextField,
+    TaskNameField,
     TokenField,
     UTCDateTimeField,
 )
@@ -70,7 +72,7 @@ class Job(models.Model):
     id = models.BigAutoField(primary_key=True)
     queue = ExactCharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     # The task's registered name. It is only looked up in the registry, never imported.
-    task = ExactCharField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
+    task = TaskNameField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
     args = JSONTextField(_("arguments"), default=list)
     kwargs = JSONTextField(_("keyword arguments"), default=dict)
     # If a duplicate dispatch asks a running job to run again with new arguments, they
@@ -525,6 +527,17 @@ class Job(models.Model):
     async def atimeline(self) -> list[Event]:
         """See timeline()."""
         return await sync_to_async(self.timeline)()
+
+    def save(self, *args: Any, **kwargs: Any) -> None:
+        """Save the job, with a warning if that could overwrite the state of a run."""
+        is_update = self.pk is not None and not self._state.adding
+        if is_update and kwargs.get("update_fields") is None and not self.is_final:
+            warn_at_caller(
+                "save() overwrites whatever a worker has stored since the job was loaded, so "
+                "the job may run twice. Use Job.objects.filter(...).change(), or pass "
+                "update_fields."
+            )
+        super().save(*args, **kwargs)
 
     def refresh_from_db(
         self,

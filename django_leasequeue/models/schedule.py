@@ -12,7 +12,12 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.bidi import escape_bidi_controls
-from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
+from django_leasequeue.fields import (
+    ExactCharField,
+    JSONTextField,
+    TaskNameField,
+    UTCDateTimeField,
+)
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.managers import Dispatch, _load_deferred_fields
 from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
@@ -264,7 +269,7 @@ class Schedule(models.Model):
     id = models.BigAutoField(primary_key=True)
     name = ExactCharField(_("name"), max_length=MAX_SCHEDULE_NAME_LENGTH, unique=True)
     # The registered name of a task.
-    task = ExactCharField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
+    task = TaskNameField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
     kind = ExactCharField(
         _("kind"),
         max_length=8,

@@ -197,7 +197,11 @@ def _map_items(value: Any, function: Callable[[Any, Any], Any]) -> Any:
     """Return a copy of a container with `function(key or index, item)` as its items."""
     value_type = type(value)
     if value_type is dict:
-        return {key: function(key, item) for key, item in value.items()}
+        # An integer key must not be mistaken for an index.
+        return {
+            key: function(str(key) if type(key) is int else key, item)
+            for key, item in value.items()
+        }
     if value_type is list or _is_tuple_class(value_type):
         items = [function(*pair) for pair in enumerate(value)]
         return items if value_type is list else _build_tuple(value_type, items)

@@ -18,7 +18,10 @@ from typing import (
 
 from asgiref.sync import markcoroutinefunction
 from django.apps import apps
+from django.dispatch import Signal
+from django.http import HttpRequest
 
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.hints import (
     TASK_OPTION_NAMES,
@@ -62,6 +65,14 @@ class Task(Generic[P, R]):
             markcoroutinefunction(self)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        is_receiver = isinstance(kwargs.get("signal"), Signal)
+        is_admin_action = len(args) == 3 and issubclass(type(args[1]), HttpRequest)
+        if is_receiver or is_admin_action:
+            warn_at_caller(
+                f"As a signal receiver or admin action, {self.name} runs inline and makes no "
+                "job. Give Django a plain function that calls dispatch(), or the task's "
+                "__wrapped__ to run it inline."
+            )
         return self.options.func(*args, **kwargs)
 
     def __reduce__(self) -> str | tuple[Any, ...]:

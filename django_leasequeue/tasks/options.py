@@ -354,7 +354,15 @@ class TaskOptions:
         parameters = user_code.format_signature(
             hide_defaults(signature, self.redaction)
         )
-        return TypeError(f"Arguments don't fit {self.name}{parameters}: {error}.")
+        message = f"Arguments don't fit {self.name}{parameters}: {error}."
+        first = next(iter(signature.parameters), None)
+        if not self.takes_context and first in ("context", "ctx"):
+            message += (
+                f" If {first!r} is for the job's context, set takes_context=True."
+            )
+        elif self.takes_context and "too many" in str(error) and self.sender is None:
+            message += " With takes_context=True, the worker passes the first argument."
+        return TypeError(message)
 
     def get_timeout(self, queue: str, job_timeout: float | None = None) -> float | None:
         """Return the timeout in seconds for a run in this queue, or None for no limit.

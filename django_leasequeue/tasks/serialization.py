@@ -63,7 +63,8 @@ def dump(
     - `names` lists the parameter names if the value is a list of positional arguments.
     - `integers` is the range of accepted integers, which must cover signed 64-bit
       values. By default there is no range.
-    - `convert` also accepts the classes that _get_json_type() maps to a JSON type.
+    - `convert` also accepts the classes that _get_json_type() maps to a JSON type, and
+      the keys that stringify_keys() converts.
     - `typed` also accepts the values of typed JSON, such as UUIDs.
 
     Raises TypeError for an unsupported type. Raises ValueError for a value that some
@@ -75,7 +76,7 @@ def dump(
     if text is None:
         _validate_json_value(value, label, max_bytes, names, integers, convert, typed)
         try:
-            text = _encode(value)
+            text = _encode(value, convert)
         except ValueError as error:
             # An integer has more digits than this process allows; see
             # sys.set_int_max_str_digits().
@@ -123,10 +124,35 @@ def try_dump_result(
         return None, str(error)
 
 
-def _encode(value: Any) -> str:
+def to_plain_json(text: str) -> str:
+    """Convert a text from dump() to valid JSON, in which Decimal("1.10") is "1.10"."""
+    return _encode_json(typed_json.strip_types(load(text))) if "(" in text else text
+
+
+def stringify_keys(value: Any) -> Any:
+    """Return a copy whose dicts have strings as keys. Raise ValueError if two keys collide."""
+    if isinstance(value, list | tuple):
+        return [stringify_keys(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    copy = {_stringify_key(key): stringify_keys(item) for key, item in value.items()}
+    if len(copy) < len(value):
+        raise ValueError("Two keys are the same string in JSON.")
+    return copy
+
+
+def _stringify_key(key: Any) -> str:
+    if isinstance(key, str):
+        return key
+    return typed_json.format_scalar(key) or json.dumps(key)
+
+
+def _encode(value: Any, convert: bool) -> str:
     try:
         return _encode_json(value)
     except TypeError:
+        # The json module converts a number that is a key, but not a UUID or a date.
+        value = stringify_keys(value) if convert else value
         return typed_json.dumps(value, separators=(",", ":"))
 
 
@@ -187,7 +213,7 @@ def _validate_json_value(
                 )
                 if path_node.depth > MAX_NESTING_DEPTH:
                     raise ValueError(_too_deep_message(path_node))
-                size += 2 if value_type is list else _check_keys(value, convert)
+                size += 2 if value_type is list else _check_keys(value, convert, typed)
                 stack += _iter_children(value, path_node)
             elif not typed or value_type in _JSON_SCALAR_TYPES:
                 size += _check_scalar(value, value_type, integers)
@@ -269,15 +295,25 @@ def _check_typed_scalar(value: Any, is_argument: bool) -> int:
     raise TypeError(f"is {describe_type(value_type)}: {hint}.")
 
 
-def _check_keys(container: dict[str, Any], convert: bool) -> int:
+def _check_keys(container: dict[Any, Any], convert: bool, typed: bool) -> int:
     """Validate a dict's keys and return the minimum JSON length of its braces, keys and colons."""
-    size = 2
+    size, converted_keys = 2, set()
     for key in container:
         value_type = _get_json_type(type(key)) if convert else type(key)
         if value_type is not str and value_type is not SafeString:
-            raise TypeError(
-                f"has a key {describe_type(value_type)}: keys must be strings."
-            )
+            if not convert or not (
+                value_type in _JSON_SCALAR_TYPES
+                or (typed and typed_json.format_scalar(key))
+            ):
+                raise TypeError(
+                    f"has a key {describe_type(type(key))}: keys must be strings."
+                )
+            key = _stringify_key(key)
+            if key in container or key in converted_keys:
+                raise ValueError(
+                    f"has two keys that are both {_format_key(key)} in JSON: keep one."
+                )
+            converted_keys.add(key)
         bad_char = find_unstorable_character(key)
         if bad_char:
             raise ValueError(
@@ -438,7 +474,7 @@ _CONVERSION_HINTS = (
     ((bytes, bytearray, memoryview), "use a string, for example value.hex()"),
     (tuple, "use list(value); JSON has no tuples, so it would arrive as a list"),
     ((set, frozenset, Set), "use sorted(value)"),
-    (BaseException, "use str(value)"),
+    (BaseException, "use str(value), or raise it"),
     (str, "use a plain str; JSON would not preserve its type"),
     (int, "use int(value); JSON would not preserve its type"),
     (float, "use float(value); JSON would not preserve its type"),

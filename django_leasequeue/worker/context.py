@@ -380,7 +380,8 @@ class JobContext(DjangoContext):
     def predecessors(self) -> list[Predecessor]:
         """Return the `id`, `status` and `result` of the jobs that this job waited for (`after`).
 
-        They are in the order of `after`, and ordered by id within a group.
+        They are in the order of `after`, and ordered by id within a group. Reading a `result`
+        that could not be stored raises ResultNotStored.
 
         Raises:
 
@@ -388,7 +389,6 @@ class JobContext(DjangoContext):
           yet.
         - NoResult if one no longer has a result after a manual change, unless
           `even_if_failed` was given.
-        - ResultNotStored if one succeeded but its return value could not be stored.
         - JobRunAborted if this run no longer owns the job.
         """
         model = apps.get_model("leasequeue", "Job")

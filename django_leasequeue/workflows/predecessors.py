@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django.db.models import Expression, ExpressionWrapper, F, Q, QuerySet, TextField
 
@@ -41,6 +41,14 @@ class Predecessor(NamedTuple):
     result: Any
 
 
+class _PredecessorWithoutResult(Predecessor):
+    """A predecessor whose third item is a ResultNotStored, which reading `result` raises."""
+
+    @property
+    def result(self) -> NoReturn:
+        raise self[2]
+
+
 def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
     """Return the predecessors of the job with this id; see JobContext.predecessors()."""
     dependencies = get_dependency_queryset(rows).filter(job_id=pk).order_by("pk")
@@ -67,14 +75,18 @@ def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
         ):
             if status in UNFINISHED_STATUSES:
                 raise Snooze(_RETRIED_DEPENDENCY_WAIT_SECONDS)
-            result = None
+            result, cls = None, Predecessor
             if status == Status.SUCCEEDED:
-                result = rebuild_result(find_task(task), _load_result(rows, job, text))
+                try:
+                    stored = _load_result(rows, job, text)
+                    result = rebuild_result(find_task(task), stored)
+                except ResultNotStored as error:
+                    result, cls = error, _PredecessorWithoutResult
             elif not even_if_failed:
                 _raise_for_unsuccessful_job(rows, job)
             if job not in seen:
                 seen.add(job)
-                results.append(Predecessor(job, status or REMOVED_STATUS, result))
+                results.append(cls(job, status or REMOVED_STATUS, result))
         # Count after reading the members, so that a concurrent deletion is noticed.
         if group is not None and (
             removed_count := count_deleted_group_members(rows, group, count, last_id)

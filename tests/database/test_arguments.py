@@ -173,7 +173,7 @@ def test_replace_and_rerun_store_typed_arguments(echo):
 def test_job_can_be_saved_and_dispatched_again_from_its_fields():
     with temporary_task(paint, name="tests.paint") as task:
         job = Job.objects.get(pk=task.dispatch(*PAINTED).job.pk)
-        job.save()
+        job.save(update_fields=["args", "kwargs"])
         job.refresh_from_db()
         copy = Job.objects.dispatch(job.task, job.args, job.kwargs).job
         assert repr(wait_for_result(copy)) == repr(PAINTED)

@@ -17,6 +17,8 @@ from django.utils.module_loading import import_string
 
 from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
+from tests.support.job_rows import claim
 from tests.support.tasks import django_tasks as tasks
 from tests.support.tasks_framework import (
     IMMEDIATE_BACKEND,
@@ -274,6 +276,21 @@ def test_enqueued_at_is_none_if_new_job_was_deleted():
     assert results.result_for_new_job(job, tasks.answer, "default").enqueued_at is None
 
 
+def test_keys_of_arguments_become_strings():
+    tasks.take_all.enqueue({1: 2, None: 3}, one=[{1.5: 4, False: 5, b"b": 6}])
+    job = Job.objects.get(task__in=[tasks.take_all])
+    assert job.args == [{"1": 2, "null": 3}]
+    assert job.kwargs == {"one": [{"1.5": 4, "false": 5, "b": 6}]}
+
+
+def test_reading_an_unstored_return_value_warns():
+    result = tasks.answer.enqueue()
+    Job.objects.settle([(claim()[0], Succeeded(None, "too large."))])
+    result.refresh()
+    with pytest.warns(RuntimeWarning, match="too large"):
+        assert result.return_value is None
+
+
 def test_enqueue_task_with_context():
     assert tasks.return_result_id.enqueue().status == "READY"
 
@@ -292,6 +309,8 @@ def test_non_json_arguments_are_rejected(way):
 @pytest.mark.parametrize(
     "value, kind, message",
     [
+        ({1: 2, "1": 3}, ValueError, "kwargs.one has two keys that are both '1'"),
+        ({1: object()}, TypeError, r"kwargs.one\[1\] is of type object"),
         ((1, [object()]), TypeError, r"kwargs.one\[1\]\[0\] is of type object: use "),
         (
             {"a": {b"b": {1, 2}}},

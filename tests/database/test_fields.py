@@ -131,7 +131,7 @@ def test_read_as_aware_utc(jobs):
         job = Job.objects.get(pk=job.pk)
         assert job.run_at == at
         assert job.run_at.tzinfo is dt.UTC
-        job.save()
+        job.save(update_fields=["run_at"])
         [value] = Job.objects.filter(pk=job.pk).values_list("run_at", flat=True)
         assert (value, value.tzinfo) == (at, dt.UTC)
     assert [job.run_at for job in Job.objects.order_by("run_at")] == INSTANTS
@@ -392,7 +392,8 @@ def test_form_shows_and_takes_local_time():
     form = JobForm(instance=job)
     assert 'value="2026-07-01 09:30"' in str(form["run_at"])
     form = JobForm({"run_at": "2026-07-01 09:30"}, instance=job)
-    assert form.save().run_at == at
+    with pytest.warns(RuntimeWarning, match="pass update_fields"):
+        assert form.save().run_at == at
     assert raw_datetime("run_at", job) == "2026-07-01 12:00:00.000000"
 
 
@@ -478,7 +479,7 @@ def test_invalid_json_affects_only_its_row(text):
     assert read[whole.pk].errors == []
     assert type(read[job.pk].errors) is BrokenJSON
     assert read[job.pk].errors == text
-    read[job.pk].save()
+    read[job.pk].save(update_fields=["errors"])
     assert raw_text("errors", job) == text
 
 

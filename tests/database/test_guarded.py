@@ -124,7 +124,7 @@ def test_guard_rejects_writes_without_token():
         lambda: Job.objects.filter(pk=job.pk).update(status=Status.SUCCEEDED),
         lambda: Job.objects.filter(status=Status.RUNNING).update(worker="x"),
         lambda: Job.objects.filter(pk=job.pk).delete(),
-        lambda: job.save(),
+        lambda: job.save(update_fields=["status"]),
         lambda: job.steps.create(name="a", recorded_at=DatabaseNow(), **STEP_FIELDS),
         lambda: job.steps.filter(round=1).update(result=2),
         lambda: job.steps.all().delete(),

@@ -52,7 +52,8 @@ def test_reading_unstored_result_raises(
         reader, _ = collect.using(after=after, even_if_failed=even_if_failed).dispatch()
         other, _ = add.using(after=after).dispatch(1, 2)
         run_jobs(raises=False)
-    assert (job.wait(0), other.wait(0)) == (None, 3)
+    with pytest.warns(RuntimeWarning, match=cause):
+        assert (job.wait(0), other.wait(0)) == (None, 3)
     [error] = row(reader)["errors"]
     assert error["exception_class"] == "django_leasequeue.exceptions.ResultNotStored"
     assert error["message"].startswith(f"Job {job.pk} has succeeded")
@@ -93,7 +94,20 @@ def test_corrupt_stored_result_raises():
     run_jobs()
     Job.objects.filter(pk=job.pk).update(result=Value("{", output_field=TextField()))
     with pytest.raises(ResultNotStored, match="not valid JSON"):
-        get_predecessor_results(Job.objects.all(), follower.pk)
+        _ = get_predecessor_results(Job.objects.all(), follower.pk)[0].result
+
+
+def test_unstored_result_raises_only_when_it_is_read():
+    with task_returning({"a"}) as task:
+        jobs = [task.dispatch().job, add.dispatch(1, 2).job]
+        follower, _ = add.using(after=jobs).dispatch(3, 4)
+        run_jobs()
+    dropped, stored = get_predecessor_results(Job.objects.all(), follower.pk)
+    assert (dropped.id, dropped.status, stored.result) == (jobs[0].pk, "succeeded", 3)
+    _, _, unpacked = dropped
+    assert isinstance(unpacked, ResultNotStored)
+    with pytest.raises(ResultNotStored, match="of type set"):
+        _ = dropped.result
 
 
 @pytest.mark.parametrize("is_async", [False, True])

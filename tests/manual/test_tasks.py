@@ -1,7 +1,6 @@
 """Run the examples in docs/tasks.md."""
 
 import pytest
-from django.db.models.signals import post_save
 
 from django_leasequeue.exceptions import JobWasCancelled
 from django_leasequeue.models import Job
@@ -27,21 +26,12 @@ def test_dispatches_store_their_options(page):
     assert set(Job.objects.pending()) == {delayed, new_year}
 
 
-def test_a_task_connected_to_a_signal_runs_inline(page):
+def test_a_receiver_dispatches_a_job(page):
     Job.objects.all().delete()
-    shop = page.shop
-    mistake, save, cure, save_again = page.blocks("Calling a task makes no job")
-    mistake.run()
-    save.run()
-    assert shop.search.update.call_count == 1
-    assert not Job.objects.exists()
-
-    assert post_save.disconnect(shop.tasks.index_on_save, shop.models.Product)
-    cure.run()
-    save_again.run()
-    assert shop.search.update.call_count == 1
+    page.run("Calling a task makes no job")
+    assert page.shop.search.update.call_count == 0
     run_jobs()
-    assert shop.search.update.call_count == 2
+    assert page.shop.search.update.call_count == 1
 
 
 def test_tasks_that_take_the_context(page):

@@ -9,6 +9,7 @@ import json
 import re
 import threading
 import time
+import warnings
 from collections import defaultdict
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -359,6 +360,8 @@ class Driver:
         return self.jobs[job].signal(name, value)
 
     def job_wait(self, job):
+        # warnings.catch_warnings() isn't thread-safe. pytest restores the filters.
+        warnings.filterwarnings("ignore", "The return value of .* could not be stored")
         return self.jobs[job].wait(timeout=0)
 
     def wait(self, jobs):

@@ -1302,11 +1302,12 @@ class Model:
                     # This job joined the group after the follower was unblocked.
                     continue
                 raise ExpectedError("Snooze")
-            if status == "succeeded" and other.result is None:
-                raise ExpectedError("ResultNotStored")
             if status != "succeeded" and not job.even_if_failed:
                 raise ExpectedError(RESULT_ERRORS_BY_STATUS[status])
             results.append((name, status, other and other.result))
+        # The driver reads every result, once the call has returned.
+        if any(item[1:] == ("succeeded", None) for item in results):
+            raise ExpectedError("ResultNotStored")
         return results
 
     def _is_needed_by_follower(self, job):

@@ -49,6 +49,7 @@ def custom_fields(job: Job) -> None:
     assert_type(job.finished_at, datetime | None)
     assert_type(job.processing_token, UUID | None)
     assert_type(job.args, Any)
+    assert_type(job.errors[-1]["message"], Any)
 
 
 def claims(rows: QuerySet[Job], target: db.ClaimTarget) -> None:

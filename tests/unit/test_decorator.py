@@ -132,7 +132,8 @@ def test_async_task_is_detected_as_a_coroutine_function():
             senders.append(sender)
 
     notify_task = task(name="notify_task")(Teller())
-    sold.send("a")
+    with pytest.warns(RuntimeWarning, match="makes no job"):
+        sold.send("a")
     async_to_sync(notify)("b")
     async_to_sync(notify_task)("c")
     assert senders == ["a", "b", "c"]

@@ -375,7 +375,7 @@ def test_invalid_json_raises_value_error(text):
         "a\0b",
         {"a\ud800": 1},
         (1, 2j),
-        {1: 2},
+        {(1,): 2},
         QueryDict("a=1&a=2"),
         enum.Enum("Plain", "A").A,
         nested(100_000, lambda v: [v]),

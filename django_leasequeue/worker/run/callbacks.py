@@ -377,6 +377,8 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
     match outcome:
         case Succeeded(str() as text):
             fields = {"result": rebuild_result(task, serialization.load(text))}
+        case Succeeded(None, problem):
+            fields = {"problem": problem}
         case Failed(error):
             fields = {"error": error}
         case RetryLater(delay, error):
@@ -423,7 +425,10 @@ def send_job_settled(
     job: ClaimedJob, task: TaskOptions | None, outcome: Outcome, using: str | None
 ) -> None:
     """Send job_settled, and for a django.tasks task also Django's task_finished."""
-    send_job_signal(signals.job_settled, job, outcome=outcome)
+    sent = outcome
+    if isinstance(outcome, Succeeded) and outcome.result:
+        sent = Succeeded(serialization.to_plain_json(outcome.result))
+    send_job_signal(signals.job_settled, job, outcome=sent)
     if (
         task is not None
         and task.framework_adapter is not None

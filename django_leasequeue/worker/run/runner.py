@@ -18,7 +18,7 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_leasequeue import origins
-from django_leasequeue.exceptions import UnknownTask
+from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze, UnknownTask
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry, serialization
@@ -376,8 +376,12 @@ def prepare_return_value(call: TaskCall, value: Any) -> Any:
     """Check a task's return value and return it, converted if the task is from django.tasks.
 
     Raises TypeError if the value is a coroutine or generator, since its code has not
-    run. Raises UnsupportedResult if the conversion fails.
+    run. Raises UnsupportedResult if the conversion fails. An exception such as Retry,
+    which the task has returned by mistake, is raised.
     """
+    cls = value if type(value) is type else type(value)
+    if issubclass(cls, (Retry, Snooze, Cancel, Discard)):
+        raise value
     if type(value) in _LAZY_RESULT_TYPES:
         description = _LAZY_RESULT_TYPES[type(value)]
         if hasattr(value, "close"):
