@@ -8,6 +8,7 @@ from typing import Any
 import django
 from django.apps import AppConfig, apps
 from django.conf import settings
+from django.db.models.signals import pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
 
@@ -31,9 +32,9 @@ class LeaseQueueConfig(AppConfig):
         _exclude_from_orm_caches(self.label)
 
     def ready(self) -> None:
-        """Register the system checks and record the configured database names."""
+        """Register the system checks and signal receivers, and record the database names."""
         # These modules import models, so they can't be imported before the app registry is ready.
-        from django_leasequeue import worker
+        from django_leasequeue import downgrades, worker
         from django_leasequeue.checks import (  # noqa: F401
             databases,
             other_apps,
@@ -42,10 +43,19 @@ class LeaseQueueConfig(AppConfig):
         )
         from django_leasequeue.db.transactions import save_original_database_settings
         from django_leasequeue.jobs import immediate
+        from django_leasequeue.models import fixtures
+        from django_leasequeue.private_api.migration_order import migrate_first
 
         immediate.immediate_job_runner = worker.run_immediately
         immediate.eager_job_runner = _run_eagerly
         save_original_database_settings()
+        # A project's data migration dispatches with the current models, whichever of
+        # the queue's migrations it depends on.
+        migrate_first(self.label, "leasequeue_celery")
+        pre_migrate.connect(downgrades.guard_other_apps, self)
+        pre_save.connect(fixtures.make_way_for_loaded_job, self.get_model("Job"))
+        for name in ("Job", "Dependency"):
+            pre_save.connect(fixtures.reserve_loaded_id, self.get_model(name))
         has_framework = django.VERSION >= (6, 0) or find_spec("django_tasks")
         if has_framework and _is_task_backend_configured():
             # Import this package's django.tasks backend now. Django only checks task

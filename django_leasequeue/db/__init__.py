@@ -56,6 +56,7 @@ from django_leasequeue.db.errors import (
 from django_leasequeue.db.holders import find_job_by_dedup_id, record_skipped_duplicate
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.inserts import (
+    advance_id_sequence,
     build_inserted_instance,
     build_inserted_instances,
     bulk_insert_returns_ids,

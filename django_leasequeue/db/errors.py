@@ -323,6 +323,11 @@ def add_migration_hint(rows: models.QuerySet[Model]) -> Iterator[None]:
                 f"The tables of the queue in database {rows.db!r} are missing or don't match "
                 f"this version: run 'manage.py migrate {label} --database {rows.db}'."
             )
+            if rows.db != "default":
+                note += (
+                    " In a data migration, dispatch only if schema_editor.connection.alias "
+                    f"is {rows.db!r}."
+                )
             # These blocks can be nested, so avoid adding the note twice.
             if note not in getattr(error, "__notes__", ()):
                 error.add_note(note)

@@ -541,6 +541,21 @@ def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
         return sorted(number for (number,) in cursor.fetchall()) or None
 
 
+def advance_id_sequence(rows: QuerySet[Model], pk: int) -> None:
+    """Make PostgreSQL generate only ids above `pk`, as other databases do once it is stored."""
+    connection = connections[rows.db]
+    if connection.vendor != "postgresql":
+        return
+    meta = rows.model._meta
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT CASE WHEN NEXTVAL(name) < %s THEN SETVAL(name, %s) END"
+            " FROM PG_GET_SERIAL_SEQUENCE(%s, %s) AS name"
+            " WHERE HAS_SEQUENCE_PRIVILEGE(name, 'UPDATE')",
+            [pk, pk, connection.ops.quote_name(meta.db_table), meta.pk.column],
+        )
+
+
 def supports_update_order_by(rows: QuerySet[Model]) -> bool:
     """Return whether the database supports UPDATE ... ORDER BY, for update_in_order()."""
     return connections[rows.db].vendor == "mysql"

@@ -361,10 +361,11 @@ _database_names_at_startup: dict[str, str] = {}
 def save_original_database_settings() -> None:
     """Remember each database's NAME setting, so that a switch to a test database can be detected.
 
-    AppConfig.ready() calls this before a test runner changes the names.
+    AppConfig.ready() calls this before a test runner changes the names, and again
+    whenever a test overrides INSTALLED_APPS.
     """
     for alias, entry in settings.DATABASES.items():
-        _database_names_at_startup[alias] = str(entry.get("NAME") or "")
+        _database_names_at_startup.setdefault(alias, str(entry.get("NAME") or ""))
 
 
 def is_same_database_in_subprocess(connection: Any) -> bool:

@@ -5,13 +5,17 @@ from uuid import uuid4
 
 import pytest
 from django.apps import apps
+from django.contrib.auth.models import Group
+from django.core import serializers
 from django.core.management import call_command
 from django.db import connection
+from django.db.models.signals import post_save
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import (
     Duty,
     GroupWait,
+    Job,
     KnownError,
     Queue,
     Slots,
@@ -28,6 +32,7 @@ from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.monitoring import run_counts
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import create_schedule
+from tests.tasks import add
 
 MODELS = [*apps.get_app_config("leasequeue").get_models()]
 
@@ -95,3 +100,77 @@ def test_every_table_round_trips(form, tmp_path):
         model.objects.all().delete()
     call_command("loaddata", file, verbosity=0)
     assert rows() == before
+
+
+# --- Receivers that dispatch while a fixture is loaded
+
+
+@pytest.fixture
+def load(tmp_path):
+    """Return a function that loads objects, and dispatches add(pk, 0) for each group."""
+
+    def load(*objects, **options):
+        def dispatch(instance, **kwargs):
+            add.using(**options).dispatch(instance.pk, 0)
+
+        file = tmp_path / "dump.json"
+        file.write_text(serializers.serialize("json", objects))
+        post_save.connect(dispatch, Group)
+        try:
+            call_command("loaddata", file, verbosity=0)
+        finally:
+            post_save.disconnect(dispatch, Group)
+
+    return load
+
+
+def dumped_job(*args, ids_ahead=1, **options):
+    """Return an unsaved job. By default, it has the id that the next dispatch will get."""
+    job = Job.objects.get(pk=add.using(**options).dispatch(*args).job.pk)
+    Job.objects.all().delete()
+    job.pk += ids_ahead
+    return job
+
+
+def pending_arguments():
+    return sorted(job.args for job in Job.objects.pending())
+
+
+def test_receiver_dispatches_for_a_fixture_without_jobs(load):
+    load(Group(7, "a"), dedup="a")
+    assert pending_arguments() == [[7, 0]]
+
+
+@pytest.mark.parametrize("ids_ahead", [1, 50])
+@pytest.mark.parametrize("order", [1, -1])
+def test_loaded_job_replaces_its_duplicate(load, order, ids_ahead):
+    job = dumped_job(7, 0, dedup="a", ids_ahead=ids_ahead)
+    load(*[Group(7, "a"), job][::order], dedup="a")
+    stored = Job.objects.pending().get()
+    assert (stored.pk, stored.nonce, stored.dedup_id) == (job.pk, job.nonce, "a")
+
+
+def test_job_with_other_arguments_only_loses_its_dedup_id(load):
+    job = dumped_job(1, 2, dedup="a", ids_ahead=50)
+    load(Group(7, "a"), job, dedup="a")
+    assert Job.objects.get(dedup_id="a") == job
+    assert pending_arguments() == [[1, 2], [7, 0]]
+
+
+def test_dispatch_skips_the_id_of_a_loaded_job(load):
+    load(dumped_job(1, 2, ids_ahead=2), Group(7, "a"), Group(8, "b"))
+    assert pending_arguments() == [[1, 2], [7, 0], [8, 0]]
+
+
+def test_overwritten_job_is_reported_and_leaves_no_rows(load):
+    with pytest.warns(RuntimeWarning, match="'tests.tasks.add'.*`raw`"):
+        load(Group(7, "a"), dumped_job(1, 2), expires=60, after_group="g")
+    assert pending_arguments() == [[1, 2]]
+    assert not Expiry.objects.exists() and not GroupWait.objects.exists()
+
+
+def test_job_is_loaded_over_itself(load):
+    job = add.using(dedup="a", expires=60).dispatch(1, 2).job
+    job.args = [3, 4]
+    load(job)
+    assert pending_arguments() == [[3, 4]] and Expiry.objects.exists()

@@ -186,3 +186,9 @@ def test_queryset_reports_the_values_in_its_filters():
     assert querysets.get_filter_values(jobs, "id") == {1, 2, 3}
     assert querysets.get_filter_values(jobs, "status") == {"failed"}
     assert querysets.get_filter_values(Job.objects.none(), "id") == set()
+
+
+def test_the_queue_is_migrated_before_other_apps():
+    applied = MigrationRecorder(connection).migration_qs.order_by("pk")
+    assert applied.first().app == "leasequeue"
+    assert applied.filter(app="auth").exists()

@@ -144,8 +144,12 @@ NAMES_BY_TEST = {
     ),
     "test_unapplied_migrations_are_found": at(
         "worker/database_outage.py",
-        "MigrationExecutor applied_migrations leaf_nodes migration_plan",
+        "MigrationExecutor applied_migrations migration_plan",
     ),
+    "test_the_queue_is_migrated_before_other_apps": {
+        **at("private_api/", "MigrationGraph"),
+        **at(ANYWHERE, "leaf_nodes"),
+    },
     # The rest of Django, and asgiref
     "test_has_receivers_follows_connect_and_disconnect": at(
         FRAMEWORK, "receivers has_listeners"

@@ -1,0 +1,54 @@
+"""Reconcile the jobs that loaddata restores with those that are dispatched meanwhile.
+
+A project's post_save receivers also run for loaded objects. Tests may rely on the jobs
+that they dispatch, so these are stored. In a conflict, the fixture's job wins.
+"""
+
+from typing import Any
+
+from django.db.models import Model
+
+from django_leasequeue import db
+from django_leasequeue.caller_warnings import warn_at_caller
+from django_leasequeue.dedup import get_values_to_release_dedup_id
+from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
+from django_leasequeue.states import Status
+
+
+def reserve_loaded_id(instance: Model, raw: bool, using: str, **kwargs: Any) -> None:
+    """Receive pre_save, and keep later dispatches from reusing a loaded row's id."""
+    # loaddata resets the sequences only after its last object.
+    if raw and instance.pk is not None:
+        db.advance_id_sequence(type(instance)._base_manager.using(using), instance.pk)
+
+
+def make_way_for_loaded_job(
+    instance: Job, raw: bool, using: str, **kwargs: Any
+) -> None:
+    """Receive pre_save, and deal with the jobs that have a loaded job's id or dedup id."""
+    if not raw:
+        return
+    jobs = Job.objects.using(using)
+    overwritten = jobs.filter(pk=instance.pk).first()
+    if overwritten and overwritten.nonce != instance.nonce:
+        if not (overwritten.is_final or _is_same_call(overwritten, instance)):
+            # The text omits the id, so that Python shows it only once for each task.
+            warn_at_caller(
+                f"A fixture overwrites an unfinished job of {overwritten.task!r}, because "
+                "one of its own jobs has the same id. If a signal receiver dispatches that "
+                "task, make it return early when `raw` is true. To keep both jobs, change "
+                "the id in the fixture."
+            )
+        for model in (Dependency, Expiry, GroupWait):
+            model._base_manager.using(using).filter(job_id=instance.pk).delete()
+    if instance.dedup_id is not None:
+        holders = jobs.filter(queue=instance.queue, dedup_id=instance.dedup_id)
+        for holder in holders.exclude(pk=instance.pk):
+            are_pending = holder.status == instance.status == Status.PENDING
+            if are_pending and _is_same_call(holder, instance):
+                holder.cancel()
+            holders.update(**get_values_to_release_dedup_id())
+
+
+def _is_same_call(job: Job, other: Job) -> bool:
+    return (job.task, job.args, job.kwargs) == (other.task, other.args, other.kwargs)
