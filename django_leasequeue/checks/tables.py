@@ -10,15 +10,21 @@ from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from django.core.checks import CheckMessage
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
+from django_leasequeue.concurrency import get_job_limits, limits_to_column_values
 from django_leasequeue.db.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
+)
+from django_leasequeue.jobs.current_limits import (
+    get_declared_limits,
+    has_outdated_limits,
 )
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
@@ -82,8 +88,9 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
         # Without all task modules, valid tasks would appear to be unknown, so skip this
         # check. The import error itself is reported as E201.
         return
-    # The table may be missing, which check_tables() reports as W112.
-    with contextlib.suppress(DatabaseError):
+    # The table may be missing, which check_tables() reports as W112, and
+    # check_settings() reports invalid settings.
+    with contextlib.suppress(DatabaseError, ImproperlyConfigured):
         for unknown in find_unknown_tasks(alias):
             yield make_check_message(
                 "W115",
@@ -102,10 +109,20 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
                 "These jobs will fail. Give new parameters a default, or cancel the jobs and "
                 "dispatch new ones.",
             )
+        for outdated in _summarize_by_task(_iter_jobs_with_outdated_limits(alias)):
+            yield make_check_message(
+                "W126",
+                f"Database {alias!r} has {outdated.job_count} pending job(s) of "
+                f"{outdated.task!r} without the current rate or concurrency limits of their "
+                f"task and queue, for example job {outdated.example_job_id}.",
+                f"After the deploy, run 'manage.py jobs change --task {outdated.task} "
+                f"--limits update --database {alias}'. If using() overrides these limits on "
+                "purpose, silence this check.",
+            )
 
 
 class UnrunnableJobs(NamedTuple):
-    """A summary of one task's pending jobs that the current code can't run.
+    """A summary of one task's pending jobs that the current code can't run as declared.
 
     `job_count` counts the jobs, `example_job_id` is the id of the first one found, and
     `reason` is its error.
@@ -163,6 +180,15 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
                 rebuild_arguments(options, args, kwargs)
             except TypeError as error:
                 yield pk, task, str(error)
+
+
+def _iter_jobs_with_outdated_limits(using: str) -> Iterator[tuple[int, str, str]]:
+    columns = ("task", "queue", "args", "kwargs", *limits_to_column_values([]))
+    for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
+        for job in jobs.only(*columns).iterator(chunk_size=100):
+            declared = get_declared_limits(job.task, job.args, job.kwargs) or []
+            if has_outdated_limits(get_job_limits(job), declared, job.queue):
+                yield job.pk, job.task, ""
 
 
 def _sample_pending_jobs(using: str, limit: int) -> Iterator[QuerySet[Job]]:

@@ -1,4 +1,4 @@
-"""Change the priority, queue, due time, maximum attempts or arguments of pending jobs.
+"""Change the priority, queue, due time, maximum attempts, arguments or limits of pending jobs.
 
 All new values are validated first, by the same rules as when a job is dispatched.
 Changing a job's arguments has the same effects as dispatching it again with
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
@@ -25,16 +25,19 @@ from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
     get_job_limits,
-    get_queue_limit_key,
     limits_to_column_values,
     slots,
 )
-from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.jobs.current_limits import (
+    get_declared_limits,
+    replace_queue_limits,
+    update_limits,
+)
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.shares.due_times import DUE_AT, get_due_time
@@ -73,7 +76,7 @@ MAX_RECORDED_ARGUMENTS_LENGTH = 500
 class _PendingJobRow(NamedTuple):
     """The columns of a pending job that change() reads.
 
-    `args` and `kwargs` are read only if new arguments were requested.
+    `args` and `kwargs` are read only if new arguments or limits were requested.
     """
 
     pk: int
@@ -135,6 +138,7 @@ class ChangeKeywords(TypedDict, total=False):
     args: Sequence[Any] | None
     kwargs: Mapping[str, Any] | None
     max_attempts: int | None
+    limits: Literal["update", "reset"] | None
 
 
 class ChangeRequest:
@@ -153,7 +157,11 @@ class ChangeRequest:
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
+        limits: Literal["update", "reset"] | None = None,
     ) -> None:
+        if limits not in (None, "update", "reset"):
+            raise ValueError(f"limits must be 'update' or 'reset', not {limits!r}.")
+        self.limits = limits
         # The new column values that are the same for every job.
         self._shared_column_values: dict[str, Any] = {}
         if priority is not None:
@@ -174,7 +182,10 @@ class ChangeRequest:
         # Caches the job that a dispatch with the new arguments would store, keyed by task name.
         self._prepared_job_by_task: dict[str, PreparedJob] = {}
         if not (
-            self._shared_column_values or self.changes_arguments or delay is not None
+            self._shared_column_values
+            or self.changes_arguments
+            or limits
+            or delay is not None
         ):
             raise TypeError(
                 "Specify at least one value to change: "
@@ -237,8 +248,17 @@ class ChangeRequest:
         if self.changes_arguments:
             new |= self._build_argument_columns(job)
             limits = self._recompute_limits(job)
+        if self.limits:
+            arguments = (
+                new.get(name, getattr(job, name)) for name in _ARGUMENT_COLUMNS
+            )
+            declared = get_declared_limits(job.task, *arguments)
+            is_reset = self.limits == "reset" and declared is not None
+            limits = update_limits(
+                [] if is_reset else limits, declared or [], job.queue
+            )
         if "queue" in new:
-            limits = _replace_queue_limits(limits, job.queue, new["queue"])
+            limits = replace_queue_limits(limits, job.queue, new["queue"])
         if limits != get_job_limits(job):
             new |= limits_to_column_values(limits)
         # Compare by repr(), because True == 1 although they are different arguments.
@@ -362,18 +382,6 @@ def get_change_error(
     except Exception as error:  # A task's dedup function may raise any exception.
         return f"{type(error).__name__}: {safe_str(error)}"
     return None
-
-
-def _replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit]:
-    """Return a job's limits with the old queue's limits replaced by the new queue's."""
-    kept = [existing for existing in limits if existing.key != get_queue_limit_key(old)]
-    limit = conf.concurrency(new)
-    # Apply the new queue's concurrency limit if the job was subject to the old queue's
-    # limit, or has no concurrency limit at all.
-    keys = [existing.key for existing in limits if existing.per is None]
-    if limit is not None and (not keys or get_queue_limit_key(old) in keys):
-        kept.append(Limit(get_queue_limit_key(new), limit))
-    return [*kept, *conf.rates(new)]
 
 
 def change(
@@ -519,7 +527,7 @@ def _lock_pending_jobs(
     selection: JobSelection, request: ChangeRequest, ids: list[int]
 ) -> list[_PendingJobRow]:
     """Lock and return the pending jobs in `ids`, skipping rows that are already locked."""
-    omitted = () if request.changes_arguments else _ARGUMENT_COLUMNS
+    omitted = () if request.changes_arguments or request.limits else _ARGUMENT_COLUMNS
     columns = [name for name in _PendingJobRow._fields if name not in omitted]
     pending = db.filter_by_ids(selection.rows, ids, status=Status.PENDING).order_by(
         "pk"
@@ -640,7 +648,8 @@ def _get_previous_column_values(
     for name, value in data.items():
         if typed_json.has_typed_values(value):
             data[name] = typed_json.dumps(value, ensure_ascii=False)
-    return previous | data
+    # If only the limits change, their keys are left out: a key may contain hidden arguments.
+    return previous | data or {"limits": "…"}
 
 
 def _classify_skipped_jobs(

@@ -107,6 +107,13 @@ _JOB_FIELD_OPTIONS = {
         "JSON",
         "New keyword arguments, such as '{\"full\": true}'.",
     ),
+    "limits": JobFieldOption(
+        "--limits",
+        str,
+        "{update,reset}",
+        "Apply the current concurrency keys and rates of each job's task and queue. 'update' "
+        "keeps the job's other limits, and 'reset' drops them.",
+    ),
 }
 ACTION_SUBCOMMANDS = {
     "retry": ActionSubcommand(
@@ -132,8 +139,8 @@ ACTION_SUBCOMMANDS = {
     "change": ActionSubcommand(
         actions.CHANGE,
         [Status.PENDING.value],
-        "Change the priority, queue, due time, attempts or arguments of pending jobs. Other "
-        "values are kept. Without ids, filters select pending jobs.",
+        "Change the priority, queue, due time, attempts, arguments or limits of pending jobs. "
+        "Other values are kept. Without ids, filters select pending jobs.",
         _JOB_FIELD_OPTIONS,
     ),
     "release": ActionSubcommand(
@@ -223,6 +230,8 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         len(ids_by_outcome[field])
         for field, outcome in outcomes
         if not outcome.describes_change
+        # Jobs that were dispatched after a deploy already have the new limits.
+        and not (field == "unchanged" and options.get("limits"))
     )
     return (
         f"{plural(unchanged_count, 'job was', 'jobs were')} not changed."
@@ -291,6 +300,10 @@ def _fetch_selected_jobs(
     columns = jobs.annotate(current_wait=current_wait_expression()).values_list(
         "pk", "status", "task", "queue", "current_wait", named=True
     )
+    is_narrowed = limit < MAX_JOBS_PER_ACTION or get_error_filter(context)
+    if arguments.get("new_limits") and not is_narrowed:
+        # A new limit must reach the oldest jobs of any backlog, since those start next.
+        return {job.pk: job for job in columns}
     rows = list(columns[: limit + 1])
     if len(rows) > limit:
         rows.pop()

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, Unpack
 
 from asgiref.sync import sync_to_async
 from django.db import Error, models
@@ -367,6 +367,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
+        limits: Literal["update", "reset"] | None = None,
         let_expire: bool | None = None,
     ) -> ChangeResult:
         """Change the pending jobs in this queryset. Options that you omit are kept.
@@ -377,6 +378,8 @@ class JobQuerySet(WorkerQuerySetMethods):
         - `args` and `kwargs` are replaced together. If you pass only one, the other
           becomes empty. A job that has completed steps then starts over.
         - A job is skipped if another job in the new `queue` holds the same dedup id.
+        - `limits="update"` applies the current concurrency keys and rates of each job's
+          task and queue. "reset" also drops the job's other limits.
 
         A job that is postponed beyond its expiry never runs. `let_expire=True` allows
         that, and False raises ValueError. The default is to raise if the queryset selects
@@ -396,6 +399,7 @@ class JobQuerySet(WorkerQuerySetMethods):
             args=args,
             kwargs=kwargs,
             max_attempts=max_attempts,
+            limits=limits,
         )
         selection = self._cancel_expired_and_select()
         result = change.change(selection, changes, let_expire)

@@ -109,22 +109,20 @@ def test_new_queue_rate_neither_limits_nor_counts_waiting_jobs(page, settings):
 
 
 @pytest.mark.parametrize("old_limit", [None, 1])
-@pytest.mark.parametrize("example", [0, 1], ids=["python", "command"])
-def test_change_to_the_same_queue_applies_the_new_rate(
-    page, settings, old_limit, example
-):
+@pytest.mark.parametrize("example", [0, 1], ids=["command", "python"])
+def test_update_of_limits_applies_the_new_rate(page, settings, old_limit, example):
     set_mail_rate(settings, old_limit)
     dispatch_to_mail_queue(page, 4)
     jobs = Job.objects.values_list("pk", "queue", "priority", "run_at")
     before = list(jobs.all())
     set_mail_rate(settings, 2)
-    page.blocks("A new rate skips jobs that already wait")[example].run()
+    page.blocks("Changing a limit")[example].run()
     assert list(jobs.all()) == before
     assert len(run_jobs()) == 2
 
 
-def test_change_to_the_same_queue_applies_the_new_concurrency(page):
+def test_update_of_limits_applies_the_new_concurrency(page):
     dispatch_to_mail_queue(page, 4)
     page.run("A whole queue")
-    page.blocks("A new rate skips jobs that already wait")[0].run()
+    page.blocks("Changing a limit")[0].run()
     assert len(claim()) == 2

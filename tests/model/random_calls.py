@@ -65,6 +65,7 @@ CHANGE_VALUES = {
     "run_at": [*DURATIONS, -150],
     "queue": QUEUES,
     "max_attempts": [3],
+    "limits": ["update", "reset"],
 }
 OUTCOME_VALUES = {
     "Succeeded": [1, 2, 3, Decimal("4.0"), None],

@@ -578,7 +578,7 @@ class Model:
 
         return _group_by_result(self._cancel_expired(self._get_jobs(jobs)), run_now)
 
-    def change(self, jobs, delay=None, arg=None, queue=None, **values):
+    def change(self, jobs, delay=None, arg=None, queue=None, limits=None, **values):
         """Update pending jobs. `values` may contain priority, run_at and max_attempts."""
 
         def updated_copy(job):
@@ -594,6 +594,8 @@ class Model:
             vars(new).update(values)
             if delay is not None:
                 new.run_at = self.now + delay if delay else min(self.now, job.run_at)
+            if limits:
+                _update_limits(new, keeps_others=limits == "update")
             if queue not in (None, job.queue):
                 job_limits = [
                     limit for limit in new.limits if limit.key != f"queue:{job.queue}"
@@ -1463,6 +1465,17 @@ def _with_queue_limits(limits, queue, has_no_key):
     if has_no_key and queue in QUEUE_CONCURRENCY:
         limits = [Limit(key, QUEUE_CONCURRENCY[queue]), *limits]
     return [*limits, Limit(key, *QUEUE_RATE[queue])] if queue in QUEUE_RATE else limits
+
+
+def _update_limits(job, keeps_others):
+    """Give a job the limits of its task and queue."""
+    declared = []
+    if job.task == "derived":
+        declared = [Limit(DERIVED_CONCURRENCY_KEY.format(job.arg), 1)]
+    if not keeps_others:
+        job.limits = _with_queue_limits(declared, job.queue, not declared)
+    elif not set(declared) <= set(job.limits):
+        job.limits[1:1] = declared
 
 
 def _update_derived_keys(job, old_arg):
