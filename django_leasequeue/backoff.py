@@ -8,7 +8,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django_leasequeue.clock import MAX_DURATION_SECONDS, Duration, to_seconds
+from django_leasequeue.clock import (
+    MAX_DURATION_SECONDS,
+    Duration,
+    remaining_to_seconds,
+    to_seconds,
+)
 from django_leasequeue.exceptions import LeaseQueueError
 
 
@@ -119,8 +124,8 @@ def get_retry_delay(backoff: Backoff, attempt: int) -> timedelta:
 
     The delay never exceeds the backoff's `max`. The result of a custom callable is
     capped at clock.MAX_DURATION_SECONDS. Raise ValueError if `attempt` is less than 1.
-    Raise BrokenBackoff if the callable raises or doesn't return a non-negative number
-    or timedelta.
+    Raise BrokenBackoff if the callable raises or doesn't return a number or timedelta.
+    A negative result means no delay.
     """
     if attempt < 1:
         raise ValueError(
@@ -142,7 +147,7 @@ def get_retry_delay(backoff: Backoff, attempt: int) -> timedelta:
         wait = min(wait, timedelta(seconds=MAX_DURATION_SECONDS))
     try:
         raw: Any = wait
-        return timedelta(seconds=to_seconds(raw, label="the wait"))
+        return timedelta(seconds=remaining_to_seconds(raw, label="the wait"))
     except (TypeError, ValueError) as error:
         raise BrokenBackoff(backoff, attempt, str(error)) from error
 

@@ -62,9 +62,17 @@ def to_seconds(value: Duration, *, label: str, minimum: float = 0) -> float:
     return float(value)
 
 
+def remaining_to_seconds(value: Duration, *, label: str) -> float:
+    """Convert a duration such as `deadline - now` to seconds, or to 0 if it is negative."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    is_past = isinstance(value, int | float) and -math.inf < value < 0
+    return 0.0 if is_past else to_seconds(value, label=label)
+
+
 def delay_to_seconds(value: Duration, *, label: str) -> float:
-    """Convert a delay to seconds. Raise ValueError if it looks like a Unix timestamp."""
-    delay = to_seconds(value, label=label)
+    """Like remaining_to_seconds(), but raise ValueError for an apparent Unix timestamp."""
+    delay = remaining_to_seconds(value, label=label)
     if (
         not isinstance(value, timedelta)
         and abs(delay - time.time()) < _SECONDS_PER_YEAR

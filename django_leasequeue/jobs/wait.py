@@ -16,7 +16,7 @@ from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.caller_warnings import warn_at_caller
-from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.clock import Duration
 from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import (
     JobFailed,
@@ -55,7 +55,7 @@ class Poller:
     def __init__(self, is_done: Callable[[], bool], timeout: Duration | None) -> None:
         self._is_done = is_done
         if timeout is not None:
-            timeout = to_seconds(timeout, label="timeout")
+            timeout = clock.remaining_to_seconds(timeout, label="timeout")
         self.timeout = timeout
 
     def wait(self) -> bool:

@@ -166,7 +166,7 @@ def test_achange_works_and_manager_has_no_change():
         ({"queue": "*"}, ValueError, "not a valid queue name"),
         ({"queue": "é" * 101}, ValueError, "101 characters"),
         ({"max_attempts": 0}, ValueError, "at least 1"),
-        ({"delay": -1}, ValueError, "at least 0"),
+        ({"delay": 1e300}, ValueError, "at most"),
         ({"delay": 1, "run_at": dt.datetime.now(dt.UTC)}, ValueError, "not both"),
         ({"run_at": "tomorrow"}, TypeError, "must be a datetime"),
         ({"args": [1]}, TypeError, "Arguments don't fit tests.tasks.add"),

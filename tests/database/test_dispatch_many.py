@@ -323,7 +323,7 @@ INVALID_SPECS = [
     (add.spec(1), TypeError),
     (add.using(dedup="").spec(1, 2), ValueError),
     (add.using(run_at=dt.datetime(2026, 1, 2)).spec(1, 2), ValueError),  # noqa: DTZ001
-    (add.using(delay=-1).spec(1, 2), ValueError),
+    (add.using(delay=1e300).spec(1, 2), ValueError),
     (JobSpec("tests.tasks.gone"), LookupError),
     (add, TypeError),
 ]

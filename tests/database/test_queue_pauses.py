@@ -80,7 +80,7 @@ def test_end_in_the_past_changes_nothing(until):
         ("30", TypeError, "until must be a datetime, seconds"),
         (date(2049, 1, 1), TypeError, "not date"),
         (True, TypeError, "not bool"),
-        (-1, ValueError, "at least 0"),
+        (float("nan"), ValueError, "finite"),
         (float("inf"), ValueError, "finite"),
         pytest.param(datetime.now(UTC).timestamp(), ValueError, "Unix", id="timestamp"),
         (END.replace(tzinfo=None), ValueError, "aware"),

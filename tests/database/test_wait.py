@@ -167,7 +167,15 @@ def test_wait_timeout(wait):
     assert (job.status, job.progress) == (Status.RUNNING, {"done": 1})
 
 
-@pytest.mark.parametrize("timeout", [-1, float("nan"), "5", True])
+def test_negative_delay_and_timeout_mean_now():
+    job = add.using(delay=dt.timedelta(seconds=-30)).dispatch(1, 2).job
+    assert job.run_at == job.created_at
+    with pytest.raises(WaitTimeout) as caught:
+        job.wait(-0.2)
+    assert caught.value.timeout == 0
+
+
+@pytest.mark.parametrize("timeout", [float("nan"), "5", True])
 def test_invalid_timeout(timeout):
     job = JobFactory(succeeded=True)
     with pytest.raises((TypeError, ValueError), match="timeout must be"):

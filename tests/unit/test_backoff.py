@@ -141,7 +141,7 @@ def test_huge_delay_from_callable_is_capped_at_a_century(wait):
 
 @pytest.mark.parametrize(
     "wait",
-    [None, "5", True, -1, -0.5, timedelta(seconds=-1), float("nan"), float("inf"), [1]],
+    [None, "5", True, float("-inf"), float("nan"), float("inf"), [1]],
 )
 def test_callable_returning_invalid_delay_raises_broken_backoff(wait):
     """The error message names the function, the attempt and the problem."""

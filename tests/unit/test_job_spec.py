@@ -260,7 +260,7 @@ def test_size_counts_all_json():
         ({"max_attempts": True}, TypeError, "max_attempts must be an int"),
         ({"dedup": ""}, ValueError, "dedup id must not be empty"),
         ({"dedup": 7}, TypeError, "dedup id must be a str"),
-        ({"delay": -1}, ValueError, "delay must be at least 0"),
+        ({"delay": 1e300}, ValueError, "delay must be at most"),
         ({"delay": "60"}, TypeError, "delay must be seconds"),
         ({"delay": float("nan")}, ValueError, "delay must be a finite"),
         ({"delay": 1e300}, ValueError, "a century"),

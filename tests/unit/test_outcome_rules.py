@@ -348,7 +348,28 @@ def test_retry_fails_the_job_in_the_last_attempt():
     assert isinstance(run(raising(Retry(90)), attempts=1, max_attempts=2), Failed)
 
 
-INVALID_DELAYS = [-1, float("nan"), "soon", None, True, timedelta(seconds=-1), 1e300]
+@pytest.mark.parametrize("delay", [None, 30])
+def test_retry_with_a_single_attempt_names_the_option(delay):
+    outcome = run(raising(Retry(delay)), max_attempts=1)
+    assert isinstance(outcome, Failed)
+    assert "Set max_attempts" in outcome.error["traceback"]
+
+
+@pytest.mark.parametrize("delay", [-0.2, -1, timedelta(milliseconds=-1)], ids=repr)
+def test_negative_delay_means_now(delay):
+    assert run(raising(Snooze(delay))) == Snoozed(timedelta(0))
+    retry = run(raising(Retry(delay, "busy")), max_attempts=2)
+    assert (retry.delay, retry.error["message"]) == (timedelta(0), "busy")
+    failure = run(fail, max_attempts=2, options={"backoff": lambda attempt: delay})
+    assert failure.delay == timedelta(0)
+
+
+@pytest.mark.parametrize("delay", [-2, -(10**400), timedelta.min], ids=type)
+def test_long_overdue_snooze_does_not_loop_busily(delay):
+    assert run(raising(Snooze(delay))) == Snoozed(timedelta(seconds=1))
+
+
+INVALID_DELAYS = [float("-inf"), float("nan"), "soon", None, True, 1e300]
 
 
 @pytest.mark.parametrize("delay", INVALID_DELAYS, ids=repr)

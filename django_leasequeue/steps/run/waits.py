@@ -5,7 +5,6 @@ until then. The next run replays the task's steps, and gets past the call.
 """
 
 from datetime import datetime, timedelta
-from math import inf
 from typing import NamedTuple
 
 from django_leasequeue import clock
@@ -94,10 +93,4 @@ def clean_end(wait: Wait) -> timedelta | datetime:
     """Validate the end of a wait, and return it as a timedelta or a datetime in UTC."""
     is_sleep = wait.kind is StepKind.SLEEP
     label = "The duration of sleep()" if is_sleep else "The timeout of wait_for()"
-    # A duration such as `deadline - timezone.now()` is negative when the job wakes up.
-    if (
-        isinstance(wait.until, int | float | timedelta)
-        and clock.to_seconds(wait.until, label=label, minimum=-inf) < 0
-    ):
-        return timedelta(0)
     return clean_end_time(wait.until, label=label)

@@ -83,6 +83,9 @@ from django_leasequeue.worker.run.log_capture import get_log_snapshot
 # retried for five minutes, by which time the new code should have reached every worker.
 UNKNOWN_TASK_RETRY_DELAY = timedelta(seconds=30)
 MAX_UNKNOWN_TASK_TRIES = 10
+# A snooze that is overdue by more than this waits this long. Nothing limits snoozes, so a
+# task that keeps asking for the same past time would otherwise run in a busy loop.
+_OVERDUE_SNOOZE_SECONDS = 1.0
 
 _SUCCEEDED_WITH_NONE = Succeeded("null")
 # Exceptions with which a task controls its job's outcome. If an exception group
@@ -161,6 +164,11 @@ def get_outcome_for_exception(
             return snooze_outcome(job, task, delay)
         case Cancel(reason=reason):
             return cancel_outcome(job, reason)
+        case Retry() if job.max_attempts == 1:
+            error.add_note(
+                "The job has only one attempt. Set max_attempts to retry it."
+            )
+            return permanent_failure_outcome(job, error)
         case Retry(delay=None):
             return failed_attempt_outcome(job, task, error)
         case Retry(delay=delay):
@@ -344,6 +352,9 @@ def snooze_outcome(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
         wait = clock.delay_to_seconds(delay, label="The delay of Snooze")
     except (TypeError, ValueError) as delay_error:
         return failed_attempt_outcome(job, task, delay_error)
+    requested = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    if requested < -_OVERDUE_SNOOZE_SECONDS:
+        wait = _OVERDUE_SNOOZE_SECONDS
     return Snoozed(timedelta(seconds=wait))
 
 
