@@ -22,14 +22,20 @@ from django_leasequeue.checks import (
     make_import_error_message,
 )
 from django_leasequeue.concurrency import build_queue_concurrency_limit
-from django_leasequeue.conf import conf
+from django_leasequeue.conf import conf, get_raw_queue_settings, get_raw_settings
 from django_leasequeue.dedup import as_dedup
+from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import firing
-from django_leasequeue.schedules.warnings import get_schedule_warnings
+from django_leasequeue.schedules.warnings import (
+    get_schedule_warnings,
+    iter_option_warnings,
+)
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.recurrence import is_clock_reading
 
+_RETRY_OPTIONS = ("backoff", "retry_on", "discard_on", "on_retry")
 # Matches the names of test modules, following Django's and pytest's conventions.
 _TEST_MODULE_PATTERN = re.compile(r"(^|\.)(tests?|test_\w+|\w+_tests?|conftest)(\.|$)")
 
@@ -44,6 +50,15 @@ def get_task_modules() -> list[str]:
         )  # check_settings() reports the invalid setting.
 
 
+def _load_tasks() -> list[TaskOptions]:
+    """Return the tasks of all modules that can be imported, in name order."""
+    for module in get_task_modules():
+        # check_task_imports() reports import errors.
+        with contextlib.suppress(Exception):
+            registry.import_tasks(module)
+    return [registry.get(name) for name in registry.get_task_names()]
+
+
 def make_per_task_check(
     check_task: Callable[[TaskOptions], Iterator[CheckMessage]],
 ) -> Callable[..., list[CheckMessage]]:
@@ -55,15 +70,11 @@ def make_per_task_check(
     """
 
     def check(**kwargs: Any) -> list[CheckMessage]:
-        for module in get_task_modules():
-            # check_task_imports() reports import errors.
-            with contextlib.suppress(Exception):
-                registry.import_tasks(module)
         messages: list[CheckMessage] = []
-        for name in registry.get_task_names():
+        for task in _load_tasks():
             # check_settings() reports invalid settings.
             with contextlib.suppress(ImproperlyConfigured):
-                messages.extend(check_task(registry.get(name)))
+                messages.extend(check_task(task))
         return messages
 
     return check
@@ -191,6 +202,98 @@ def check_cron_expressions(task: TaskOptions) -> Iterator[CheckMessage]:
                 "mistake.",
                 warning,
             )
+
+
+@register("leasequeue")
+@make_per_task_check
+def check_ineffective_options(task: TaskOptions) -> Iterator[CheckMessage]:
+    """Warn about options of a task or its schedules that other options cancel out."""
+    if task.module:
+        return  # An extension, such as the Celery bridge, has chosen the options.
+    for problem, hint in _find_ineffective_options(task):
+        yield make_check_message("W211", f"The task {task.name!r} {problem}.", hint)
+    for rule in task.schedule:
+        schedule = Schedule(**rule.columns(task.name))
+        with translation.override(None):
+            hints = list(iter_option_warnings(schedule))
+        for hint in hints:
+            message = f"The schedule {rule.name!r} has an option without effect."
+            yield make_check_message("W211", message, hint)
+
+
+def _find_ineffective_options(task: TaskOptions) -> Iterator[tuple[str, str]]:
+    """Yield the problem and a hint for each option that has no effect."""
+    retry_options = [name for name in _RETRY_OPTIONS if getattr(task, name)]
+    if retry_options and not _has_chosen_attempts(task):
+        yield (
+            f"has {' and '.join(retry_options)}, but only one attempt, so it is never retried",
+            "Set max_attempts. If your dispatches set it, give the task max_attempts=1.",
+        )
+    for error_class in task.retry_on:
+        if issubclass(error_class, task.discard_on):
+            yield (
+                f"has {error_class.__name__} in retry_on, but discard_on matches it and wins",
+                "Remove discard_on: errors that aren't in retry_on fail the job anyway.",
+            )
+    if JobTimeout in (task.retry_on if task.on_timeout == "fail" else task.discard_on):
+        yield (
+            f"lists JobTimeout, but timeouts follow on_timeout={task.on_timeout!r}",
+            "Change on_timeout instead of listing JobTimeout in retry_on or discard_on.",
+        )
+
+
+def _has_chosen_attempts(task: TaskOptions) -> bool:
+    """Return whether the task, a schedule of it or their queues override the single attempt."""
+    return any(
+        source.max_attempts or conf.max_attempts(source.queue or task.queue) > 1
+        for source in (task, *task.schedule)
+    )
+
+
+@register("leasequeue")
+def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about a BACKOFF setting if none of the tasks that it applies to is ever retried."""
+    tasks, messages = _load_tasks(), []
+    # check_settings() reports invalid settings.
+    with contextlib.suppress(ImproperlyConfigured):
+        scopes = {None: get_raw_settings(), **get_raw_queue_settings()}
+        for queue, values in scopes.items():
+            chosen = {
+                _has_chosen_attempts(task)
+                for task in tasks
+                if queue in (None, task.queue)
+            }
+            if (
+                chosen == {False}
+                and "BACKOFF" in values
+                and "MAX_ATTEMPTS" not in values
+            ):
+                scope = "LEASEQUEUE" if queue is None else f"The queue {queue!r}"
+                message = f"{scope} has a BACKOFF, but its tasks have only one attempt."
+                hint = "Set MAX_ATTEMPTS beside it: to 1 if your dispatches set max_attempts."
+                messages.append(make_check_message("W211", message, hint))
+    return messages
+
+
+@register("leasequeue")
+@make_per_task_check
+def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
+    """Warn about times in a declared schedule that were computed from now() at import."""
+    for rule in task.schedule:
+        for option, values in (
+            ("starts", [rule.starts]),
+            ("ends", [rule.ends]),
+            ("args", rule.args),
+            ("kwargs", (rule.kwargs or {}).values()),
+        ):
+            if any(map(is_clock_reading, values)):
+                yield make_check_message(
+                    "W212",
+                    f"The option {option} of the schedule {rule.name!r} seems to be computed "
+                    "from now(), so it changes whenever a worker starts, and only then.",
+                    "Write out a fixed datetime, without microseconds. A task finds its "
+                    "scheduled time in context.tick.",
+                )
 
 
 @register("leasequeue")

@@ -33,7 +33,10 @@ from django_leasequeue.schedules.times import CRON, EVERY, ScheduleTimes
 from django_leasequeue.schedules.times import (
     build_schedule_times as _build_schedule_times,
 )
-from django_leasequeue.schedules.warnings import get_schedule_warnings
+from django_leasequeue.schedules.warnings import (
+    get_schedule_warnings,
+    iter_option_warnings,
+)
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
@@ -397,7 +400,8 @@ class Schedule(models.Model):
 
     def warnings(self) -> list[str]:
         """Return warnings about parts of the definition that are valid but probably mistakes."""
-        return get_schedule_warnings(self.kind, self.expression, self.options)
+        warnings = get_schedule_warnings(self.kind, self.expression, self.options)
+        return [*warnings, *iter_option_warnings(self)]
 
     @property
     def state(self) -> str:

@@ -36,6 +36,7 @@ from django.db.models import Count, F, Max, QuerySet
 
 from django_leasequeue import db, routing, typed_json
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
     CODE_CONFIRMATION_TIMEOUT,
@@ -55,6 +56,8 @@ from django_leasequeue.tasks.recurrence import Recurrence
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import ScheduleWithReadTime
+
+logger = PackageLogger("django_leasequeue.worker")
 
 # How often workers compare the schedules in their code with the Schedule table, and how
 # old a row's `seen_at` timestamp may get before they refresh it.
@@ -211,6 +214,8 @@ class ScheduleSynchronizer:
             and name not in self._names_awaiting_rename
             and _is_project_module(module)
         ]
+        if undeclared and self._sync_report.added:
+            self._warn_about_changed_names(set(undeclared))
         for index, names in _enumerate_batches(undeclared if may_disable else []):
             if index:
                 yield
@@ -218,6 +223,17 @@ class ScheduleSynchronizer:
         self._table_stats_at_last_sync = (
             summary if self._table_matches_code and not undeclared else None
         )
+
+    def _warn_about_changed_names(self, undeclared: set[str]) -> None:
+        """Warn about each added schedule that is still active under its former name."""
+        added = {
+            self._definition_digests.get(name): name for name in self._sync_report.added
+        }
+        active = self._enabled_rows_from_code.filter(next_tick__isnull=False)
+        for name, digest in active.values_list("name", "digest"):
+            if name in undeclared and digest in added:
+                text = "Schedule %s replaces %s, but both fire for some minutes. Pause the old one."
+                logger.warning(text, added[digest], name)
 
     def _load_definitions(self) -> Iterator[None]:
         """Load the schedules declared in code, and hash their definitions if they have changed.

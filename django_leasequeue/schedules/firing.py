@@ -28,6 +28,7 @@ from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import dispatch, duplicates
 from django_leasequeue.jobs.queues import truncate_for_column
+from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
 from django_leasequeue.shares import share_from_json
 from django_leasequeue.storable_text import make_storable_text
@@ -35,6 +36,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.job_spec import DedupKey, JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.recurrence import (
+    MISSED_ALL,
     MISSED_RUN_THRESHOLD,
     OVERLAP_SKIP,
     DueOccurrences,
@@ -49,6 +51,8 @@ if TYPE_CHECKING:
 
         read_at: datetime
 
+
+logger = PackageLogger("django_leasequeue.worker")
 
 # How long to retry dispatching a schedule's jobs after transient database errors.
 RETRY_SECONDS = 5.0
@@ -153,6 +157,12 @@ def _create_due_jobs(
             unchanged = rows.filter(pk=pk, next_tick=schedule.next_tick)
             unchanged.update(next_tick=get_next_run_time(schedule, now))
             return ScheduleRunResult(schedule, [], "")
+        oldest = get_next_run_time(schedule, now)
+        if schedule.missed == MISSED_ALL and oldest != due.scheduled_times[0]:
+            text = (
+                "Schedule %s exceeds its cap, and drops the ticks from %s to before %s."
+            )
+            logger.warning(text, schedule.name, oldest, due.scheduled_times[0])
         fired, remaining = _create_jobs_for_occurrences(
             schedule, jobs, due.scheduled_times
         )

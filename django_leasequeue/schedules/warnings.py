@@ -5,12 +5,21 @@ These are warnings rather than errors, because existing schedules must keep runn
 
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext as _
 
 from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
 from django_leasequeue.schedules.times import CRON
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.recurrence import (
+    DEFAULT_CATCH_UP_LIMIT,
+    MISSED_ALL,
+    OVERLAP_SKIP,
+)
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Schedule
 
 # The valid values of each cron field: second, minute, hour, day of month, month, day of week.
 _CRON_FIELD_RANGES = (
@@ -43,6 +52,34 @@ def get_schedule_warnings(kind: str, expression: str, options: Any = None) -> li
             if dedup.get(name) and dedup[name] != 1
         ]
     return messages
+
+
+def iter_option_warnings(schedule: "Schedule") -> Iterator[str]:
+    """Yield a warning for each option of a schedule that another option cancels out."""
+    if schedule.missed == MISSED_ALL and schedule.overlap == OVERLAP_SKIP:
+        yield _(
+            'missed="all" runs only one of the missed ticks, because the others overlap '
+            'with its job. Set overlap="allow". To run the jobs one at a time, add a '
+            "concurrency key."
+        )
+    if schedule.overlap != OVERLAP_SKIP and _has_constant_dedup_id(schedule):
+        yield _(
+            'overlap="allow" has no effect, because the schedule or its task has a dedup '
+            "id. Remove one of the two."
+        )
+    if schedule.missed != MISSED_ALL and schedule.cap != DEFAULT_CATCH_UP_LIMIT:
+        yield _(
+            'cap has no effect without missed="all". To end a schedule after a number of '
+            "jobs, set limit."
+        )
+
+
+def _has_constant_dedup_id(schedule: "Schedule") -> bool:
+    if isinstance(schedule.options, dict) and schedule.options.get("dedup"):
+        return True
+    task = registry.find(schedule.task)
+    # The Celery bridge, whose tasks have a `module`, allows overlap for all its schedules.
+    return bool(task and not task.module and task.dedup and not callable(task.dedup))
 
 
 def _iter_cron_warnings(expression: str) -> Iterator[str]:

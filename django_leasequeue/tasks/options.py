@@ -494,4 +494,4 @@ def normalize_schedules(
             check_arguments(recurrence.args, recurrence.kwargs)
         except TypeError as error:
             raise TypeError(f"Schedule {recurrence.name!r}: {error}") from None
-    return tuple(by_name.values())
+    return tuple(rule.without_import_time() for rule in by_name.values())

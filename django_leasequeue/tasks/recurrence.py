@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple, Never
+from typing import Any, NamedTuple, Never, TypeGuard
 
 from django.conf import settings
 
@@ -52,6 +52,7 @@ DEFAULT_CATCH_UP_LIMIT, MAX_CATCH_UP_LIMIT = 100, 1000
 # A scheduled run counts as missed once it is this late. Workers are normally late by
 # milliseconds, or by seconds during a restart.
 MISSED_RUN_THRESHOLD = timedelta(minutes=1)
+_MAX_IMPORT_TIME = timedelta(minutes=1)
 _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
 
@@ -146,6 +147,16 @@ class Recurrence:
         """Return a copy with this name, or self if the recurrence already has a name."""
         return self if self.name else replace(self, name=name)
 
+    def without_import_time(self) -> "Recurrence":
+        """Drop `starts=now()`, which would restart a declared schedule with every worker.
+
+        Without `starts`, the schedule starts when it is first stored.
+        """
+        if not is_clock_reading(self.starts):
+            return self
+        is_now = timedelta(0) <= datetime.now(UTC) - self.starts < _MAX_IMPORT_TIME
+        return replace(self, starts=None) if is_now else self
+
     @property
     def options(self) -> dict[str, Any]:
         """The dispatch options for the schedule's jobs, as a JSON-serializable dict."""
@@ -189,6 +200,11 @@ class Recurrence:
             "ends_at": self.ends and self.ends.astimezone(UTC),
             "limit": self.limit,
         }
+
+
+def is_clock_reading(value: object) -> TypeGuard[datetime]:
+    """Return whether a value is a datetime with microseconds that nobody would write out."""
+    return isinstance(value, datetime) and 0 < value.microsecond < 999_999
 
 
 def _to_stored_arguments(label: str, value: list[Any] | dict[str, Any]) -> Any:

@@ -156,6 +156,13 @@ def test_exclude_is_repeatable_and_typo_is_logged(drain_in_process, caplog):
     assert "'defualt'" in line and line.endswith("Did you mean 'default'?")
 
 
+@pytest.mark.parametrize("flags", [[], ["--threads=2"]])
+def test_main_thread_with_several_threads_is_logged(settings, caplog, flags):
+    settings.LEASEQUEUE = {"MAIN_THREAD": True}
+    call_command("runjobs", "--drain", "--in-process", *flags, skip_checks=False)
+    assert ("MAIN_THREAD has no effect" in caplog.text) is (not flags)
+
+
 def test_max_memory_is_rejected_without_proc(monkeypatch):
     monkeypatch.setattr(child_process, "can_measure_memory", lambda: False)
     with pytest.raises(CommandError, match="needs /proc"):

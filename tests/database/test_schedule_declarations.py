@@ -14,6 +14,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import declare, lines
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.options import TaskOptions
 from tests.support.helpers import failing_statements, together
 from tests.support.job_rows import capture_statements
 from tests.support.scheduling import (
@@ -75,6 +76,28 @@ def test_declared_schedules_are_stored_once(set_declared):
     assert len(sent) == 2
     assert fire_schedule(stored) is None
     assert get_schedule("s").next_tick > get_schedule("s").created_at
+
+
+@pytest.mark.parametrize("is_now", [True, False])
+def test_starts_now_does_not_restart_the_schedule_at_each_import(set_declared, is_now):
+    at = datetime.now(UTC) - (timedelta(seconds=1) if is_now else LONG)
+    for microsecond in (1, 2):
+        rule = every(hours=1, starts=at.replace(microsecond=microsecond))
+        [declared] = TaskOptions(name="s", func=lambda: None, schedule=rule).schedule
+        set_declared(s=declared)
+        changes = declare_changes()
+    assert changes == ({} if is_now else {"changed": ["s"]})
+
+
+def test_changed_name_is_logged_while_the_old_schedule_fires(set_declared, caplog):
+    set_declared(old=RULE, paused=RULE, kept=RULE, other=every(days=1, args=[1, 2]))
+    declare_changes()
+    Schedule.objects.filter(name="paused").pause()
+    set_declared(new=RULE, kept=RULE)
+    declare_changes()
+    declare_changes()
+    [message] = caplog.messages
+    assert message.startswith("Schedule new replaces old,")
 
 
 def test_changed_definition_keeps_runtime_state(set_declared):

@@ -91,12 +91,22 @@ def test_only_latest_missed_tick_runs_by_default():
     assert refetch(schedule).next_tick == nth_tick(schedule, 181)
 
 
-def test_missed_all_runs_ticks_up_to_the_cap():
+def test_missed_all_runs_ticks_up_to_the_cap(caplog):
     rule = every(hours=1, missed="all", cap=5, overlap="allow", **ADD_ARGS)
     schedule = create_schedule(rule, ago=3 * MANY_INTERVALS + HALF_INTERVAL)
     fire_all_due_ticks(schedule)
     assert job_ticks() == [nth_tick(schedule, number) for number in range(176, 181)]
     assert refetch(schedule).fired == 5
+    [message] = caplog.messages
+    assert f"{nth_tick(schedule, 1)} to before {nth_tick(schedule, 176)}" in message
+
+
+def test_put_warns_that_missed_all_needs_overlap(caplog):
+    rule = every(hours=1, missed="all", **ADD_ARGS)
+    Schedule.objects.put("s", "tests.tasks.add", rule, overlap="allow")
+    assert not caplog.messages
+    Schedule.objects.put("s", "tests.tasks.add", rule)
+    assert 'Set overlap="allow"' in caplog.text
 
 
 def test_many_missed_ticks_are_split_across_transactions(monkeypatch):

@@ -10,9 +10,9 @@ import pytest
 from django.core import checks as django_checks
 from django.core.management import get_commands
 from django.db.utils import ConnectionHandler
-from django.utils import translation
+from django.utils import timezone, translation
 
-from django_leasequeue import Concurrency, Dedup, cron
+from django_leasequeue import Concurrency, Dedup, cron, every
 from django_leasequeue.checks import (
     check_immediate_setting,
     check_overridden_commands,
@@ -25,6 +25,7 @@ from django_leasequeue.checks.databases import (
     check_database_settings,
 )
 from django_leasequeue.checks.other_apps import check_celery_bridge_is_installed
+from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.tasks import registry
 from tests.support.processes import ROOT
 from tests.support.task_runs import TASK_NAME, registered_task
@@ -339,6 +340,84 @@ def test_w206_task_concurrency_key_in_a_limited_queue(settings):
     ):
         with registered_task(print, **options):
             assert tasks.check_task_concurrency_keys() == []
+
+
+def get_messages(check, **options):
+    """Return the check's messages for a project that has one task with these options."""
+    with registered_task(lambda at=None: None, **options):
+        only_task = [registry.get(TASK_NAME)]
+        with mock.patch.object(tasks, "_load_tasks", return_value=only_task):
+            return [str(message) for message in check()]
+
+
+@pytest.mark.parametrize(
+    ("options", "text", "cure"),
+    [
+        ({"retry_on": OSError}, "retry_on, but only one", {"max_attempts": 2}),
+        ({"backoff": float}, "backoff, but only one", {"max_attempts": 1}),
+        ({"discard_on": OSError}, "Set max_attempts", {"queue": "patient"}),
+        ({"on_retry": repr}, "on_retry", {"schedule": every(days=1, max_attempts=2)}),
+        ({"backoff": float}, "backoff", {"schedule": every(days=1, queue="patient")}),
+        ({"backoff": float}, "backoff", {"module": "an.extension"}),
+        (
+            {"max_attempts": 2, "retry_on": OSError, "discard_on": Exception},
+            "OSError in retry_on",
+            {"discard_on": PermissionError},
+        ),
+        (
+            {"max_attempts": 2, "discard_on": JobTimeout},
+            "on_timeout='retry'",
+            {"on_timeout": "fail"},
+        ),
+        (
+            {"schedule": every(days=1, missed="all")},
+            'Set overlap="allow"',
+            {"schedule": every(days=1, missed="all", overlap="allow")},
+        ),
+        (
+            {"schedule": every(days=1, overlap="allow"), "dedup": "x"},
+            "has a dedup id",
+            {"dedup": lambda: None},
+        ),
+        (
+            {"schedule": every(days=1, overlap="allow", dedup="x")},
+            "has a dedup id",
+            {"schedule": every(days=1, dedup="x")},
+        ),
+        (
+            {"schedule": every(days=1, cap=3)},
+            "cap has no effect",
+            {"schedule": every(days=1, cap=3, missed="all", overlap="allow")},
+        ),
+    ],
+)
+def test_w211_option_without_effect(settings, options, text, cure):
+    settings.LEASEQUEUE = {"QUEUES": {"patient": {"MAX_ATTEMPTS": 3}}}
+    with translation.override("de"):
+        [message] = get_messages(tasks.check_ineffective_options, **options)
+    assert "W211" in message and text in message
+    assert get_messages(tasks.check_ineffective_options, **options | cure) == []
+
+
+@pytest.mark.parametrize("is_per_queue", [False, True])
+def test_w211_backoff_setting_without_attempts(settings, is_per_queue):
+    values = {"BACKOFF": float}
+    settings.LEASEQUEUE = {"QUEUES": {"default": values}} if is_per_queue else values
+    [message] = get_messages(tasks.check_backoff_setting)
+    assert "Set MAX_ATTEMPTS" in message
+    assert get_messages(tasks.check_backoff_setting, max_attempts=2) == []
+    values["MAX_ATTEMPTS"] = 1
+    assert get_messages(tasks.check_backoff_setting) == []
+
+
+@pytest.mark.parametrize("option", ["starts", "ends", "args", "kwargs"])
+@pytest.mark.parametrize("microsecond", [0, 123, 999_999])
+def test_w212_time_computed_at_import(option, microsecond):
+    at = timezone.now().replace(microsecond=microsecond) + timedelta(hours=1)
+    value = {"args": [at], "kwargs": {"at": at}}.get(option, at)
+    rule = every(days=1, **{option: value})
+    text = "".join(get_messages(tasks.check_schedule_times, schedule=rule))
+    assert (f"W212) The option {option} " in text) is (microsecond == 123)
 
 
 def test_w210_names_the_schedule_in_english():

@@ -407,6 +407,11 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
         warn_about_unknown_queues(options)
         if options.job is None:
             warn_about_connection_limit(options)
+        if conf.main_thread and options.threads > 1 and arguments["threads"] is None:
+            logger.warning(
+                "MAIN_THREAD has no effect with several threads. Set THREADS to 1, or pass "
+                "--threads to choose for this worker."
+            )
     return options
 
 
