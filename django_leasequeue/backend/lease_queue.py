@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -33,9 +33,13 @@ from django_leasequeue.backend.task import (
     LeaseTask,
     build_task_options,
     check_backend,
+    copy_task,
     find_conflicting_option,
+    get_backend_options,
     get_overridden_limits,
+    get_recorded_backend,
 )
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.exceptions import (
     JobFailed,
     JobWasCancelled,
@@ -59,6 +63,8 @@ if TYPE_CHECKING:
 # A result's id is the job's primary key, as a string.
 _RESULT_ID_RE = re.compile("[1-9][0-9]{0,18}", re.ASCII)
 _MAX_JOB_ID = 2**63 - 1
+# Pruning and searching treat all jobs of a task alike, whichever backend enqueued them.
+_OPTIONS_FOUND_BY_TASK_NAME = frozenset({"retention", "redact"})
 
 
 class LeaseQueueBackend(BaseTaskBackend):
@@ -107,7 +113,9 @@ class LeaseQueueBackend(BaseTaskBackend):
                 )
             return
         try:
-            adapter = DjangoTaskAdapter(type(self), task)
+            adapter = DjangoTaskAdapter(
+                type(self), task, self.alias, self.default_task_options
+            )
             registry.register(
                 build_task_options(
                     task,
@@ -140,6 +148,9 @@ class LeaseQueueBackend(BaseTaskBackend):
         delay: timedelta | None = None,
     ) -> "tuple[Dispatch, results.JobResult]":
         self.validate_task(task)
+        task_options = get_backend_options(task, self.alias)
+        if task_options is not registry.get(task.module_path):
+            self._warn_about_ignored_options(task, task_options)
         values, kwargs = _normalize_arguments(task, list(args), kwargs)
         options: dict[str, Any] = {
             name: getattr(task, name, None) for name in DISPATCH_ONLY_OPTIONS
@@ -154,7 +165,7 @@ class LeaseQueueBackend(BaseTaskBackend):
             dedup = dedup_result
         try:
             dispatch = jobs.dispatch(
-                task.module_path,
+                SimpleNamespace(options=task_options),
                 values,
                 kwargs,
                 queue=task.queue_name,
@@ -179,6 +190,20 @@ class LeaseQueueBackend(BaseTaskBackend):
         )
         task_enqueued.send(type(self), task_result=result)
         return dispatch, result
+
+    def _warn_about_ignored_options(
+        self, task: "Task[..., Any]", options: TaskOptions
+    ) -> None:
+        """Warn about OPTIONS that using(backend=...) can't apply to another backend's task."""
+        applied = getattr(options.framework_adapter, "defaults", {})
+        for name in _OPTIONS_FOUND_BY_TASK_NAME & self.default_task_options.keys():
+            is_applied = applied.get(name) == self.default_task_options[name]
+            if not is_applied and getattr(task, name, None) is None:
+                warn_at_caller(
+                    f"The {name} of the backend {self.alias!r} doesn't apply to {options.name}, "
+                    f"which has another backend. Define it with @task(backend={self.alias!r}), "
+                    f"or give both backends the same {name}."
+                )
 
     async def aenqueue(
         self, task: "Task[..., Any]", args: Iterable[Any], kwargs: dict[str, Any]
@@ -338,11 +363,57 @@ class DjangoTaskAdapter:
     """The hooks that a worker calls when it runs a task defined with django.tasks.
 
     They send Django's task signals and build its TaskResult objects. `sender` is the
-    backend class to send the signals from.
+    backend class to send the signals from, and `defaults` are the OPTIONS that apply.
     """
 
-    def __init__(self, sender: type[BaseTaskBackend], task: "Task[..., Any]") -> None:
-        self.signal_sender, self.task = sender, task
+    def __init__(
+        self,
+        sender: type[BaseTaskBackend],
+        task: "Task[..., Any]",
+        alias: str,
+        defaults: dict[str, Any],
+    ) -> None:
+        self.signal_sender, self.defaults = sender, defaults
+        self.task = task if task.backend == alias else copy_task(task, backend=alias)
+        # For each other backend: its OPTIONS, and the task's options built from them.
+        self._options_by_alias: dict[str, tuple[Any, TaskOptions | None]] = {}
+
+    @property
+    def trace_context(self) -> dict[str, str] | None:
+        """The value of Job.trace_context with which a new job records its backend, if any."""
+        has_choice = len(task_backends.settings) > 1
+        return {"backend": self.task.backend} if has_choice else None
+
+    def get_job_options(self, trace_context: Any) -> TaskOptions | None:
+        """Return the task's options for a job of another backend than the task's, or None."""
+        alias = get_recorded_backend(trace_context)
+        if alias is None or alias == self.task.backend:
+            return None
+        # Don't instantiate the backend: the thread that claims must not run project code.
+        values = task_backends.settings[alias].get("OPTIONS", {})
+        cached = self._options_by_alias.get(alias)
+        if cached is None or cached[0] != values:
+            cached = self._options_by_alias[alias] = (
+                values,
+                self._build_options(alias, values),
+            )
+        return cached[1]
+
+    def _build_options(self, alias: str, values: Any) -> TaskOptions | None:
+        registered = registry.get(self.task.module_path)
+        names = OPTIONS_WITH_BACKEND_DEFAULTS - _OPTIONS_FOUND_BY_TASK_NAME
+        if registered.is_async:
+            names -= {"atomic"}
+        try:
+            defaults = self.defaults | {
+                name: values[name] for name in names if name in values
+            }
+            adapter = DjangoTaskAdapter(self.signal_sender, self.task, alias, defaults)
+            return build_task_options(
+                self.task, defaults, adapter, registered.definition_site
+            )
+        except (TypeError, ValueError):
+            return None  # The system checks report invalid OPTIONS.
 
     def normalize_result(self, value: Any) -> Any:
         """Normalize a result as Django's own backends do: tuples become lists, bytes become str."""

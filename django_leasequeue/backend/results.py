@@ -17,8 +17,13 @@ from django_leasequeue.backend.framework import (
     TaskResult,
     TaskResultDoesNotExist,
     TaskResultStatus,
+    task_backends,
 )
-from django_leasequeue.backend.task import build_django_task, copy_task
+from django_leasequeue.backend.task import (
+    build_django_task,
+    copy_task,
+    get_recorded_backend,
+)
 from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
 from django_leasequeue.jobs import events
@@ -132,6 +137,10 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
 
 def result_from_job(job: Any, alias: str) -> JobResult:
     """Build the result for a Job. Raise UnknownTask if this process doesn't know its task."""
+    recorded = get_recorded_backend(job.trace_context)
+    # refresh() asks the result's backend, which must read the same database.
+    if recorded and _get_database(recorded) == _get_database(alias):
+        alias = recorded
     result: JobResult = object.__new__(JobResult)
     _set_fields(
         result,
@@ -152,6 +161,11 @@ def result_from_job(job: Any, alias: str) -> JobResult:
         },
     )
     return result
+
+
+def _get_database(alias: str) -> str | None:
+    """Return a backend's `database` option, or "" for a backend of another package."""
+    return getattr(task_backends[alias], "database", "")
 
 
 def result_for_new_job(job: Any, task: "Task[..., Any]", alias: str) -> JobResult:

@@ -11,8 +11,9 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Error
 from django.db import connections, router
 
-from django_leasequeue.backend.framework import InvalidTask, Task
+from django_leasequeue.backend.framework import InvalidTask, Task, task_backends
 from django_leasequeue.clock import INHERIT, check_time_limit
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, clean_expires
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions, TaskSender
@@ -121,9 +122,8 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
         for name in get_overridden_limits(self):
             raise _build_enqueue_only_option_error(name)
         defaults = getattr(self.get_backend(), "default_task_options", {})
-        return build_task_options(
-            self, defaults, registered.framework_adapter, registered.definition_site
-        )
+        adapter = get_backend_options(self, self.backend).framework_adapter
+        return build_task_options(self, defaults, adapter, registered.definition_site)
 
 
 def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
@@ -189,6 +189,19 @@ def build_task_options(
         sender=sender,
         **options,
     )
+
+
+def get_backend_options(task: "Task[..., Any]", alias: str) -> TaskOptions:
+    """Return the options with which a worker runs the task's jobs of this backend."""
+    return registry.get_for_job(task.module_path, {"backend": alias})
+
+
+def get_recorded_backend(trace_context: Any) -> str | None:
+    """Return the alias in a job's raw or decoded `trace_context`, if TASKS still has it."""
+    if isinstance(trace_context, str):
+        trace_context = decode_json_column(trace_context)
+    alias = trace_context.get("backend") if isinstance(trace_context, dict) else None
+    return alias if isinstance(alias, str) and alias in task_backends.settings else None
 
 
 def get_overridden_limits(task: "Task[..., Any]") -> dict[str, Any]:

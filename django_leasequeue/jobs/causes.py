@@ -417,6 +417,7 @@ def _explain_time_limit(job: Job) -> list[Cause]:
     """
     task, seconds = registry.find(job.task), job.timeout
     if task is not None:
+        task = registry.get_for_job(job.task, job.trace_context)
         seconds = task.get_timeout(job.queue, seconds)
     if not seconds:
         return []

@@ -69,7 +69,7 @@ def trace_dispatch(
             stored = {"headers": headers, "sent_at": time.time_ns() / 1e9}
             size = len(json.dumps(stored))
             for prepared in batch:
-                prepared.trace_context = stored
+                prepared.trace_context = stored | (prepared.trace_context or {})
                 prepared.json_length += size
         try:
             results = store()

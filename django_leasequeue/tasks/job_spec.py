@@ -221,7 +221,7 @@ class PreparedJob:
     # An error message if this job's timeout is too long for SQLite, otherwise None. It
     # is raised only if the job's database turns out to be SQLite.
     sqlite_timeout_error: str | None = None
-    # The value for Job.trace_context. Set by monitoring/tracing.py.
+    # The value for Job.trace_context, to which monitoring/tracing.py adds its headers.
     trace_context: dict[str, Any] | None = None
     # The options that a duplicate passes on to the existing job, by column name.
     replacing_options: dict[str, Any] | None = None
@@ -330,6 +330,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     expires = task.expires if spec.expires is INHERIT else spec.expires
     if isinstance(spec.expires, (int, float)):
         delay_to_seconds(spec.expires, label="expires")
+    adapter = task.framework_adapter
     return PreparedJob(
         values,
         {"args": args_text, "kwargs": kwargs_text},
@@ -341,6 +342,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         after=list(spec.after) if isinstance(spec.after, list) else spec.after,
         supersedes=supersedes,
         dispatched_by=get_dispatch_origin(),
+        trace_context=adapter.trace_context if adapter else None,
         timeout=timeout,
         expires=None if expires is None else clean_expires(expires, run_at or delay),
         sqlite_timeout_error=get_sqlite_timeout_error(task, queue, timeout)

@@ -76,6 +76,15 @@ class TaskAdapter(Protocol):
     database alias.
     """
 
+    @property
+    def trace_context(self) -> dict[str, str] | None:
+        """The value of Job.trace_context with which a new job records its backend, if any."""
+        ...
+
+    def get_job_options(self, trace_context: Any) -> "TaskOptions | None":
+        """Return the task's options for a job of another backend than the task's, or None."""
+        ...
+
     def normalize_result(self, value: Any) -> Any:
         """Convert a task's return value for storage, or raise UnsupportedResult."""
         ...

@@ -197,6 +197,14 @@ def get(name: str) -> TaskOptions:
         raise UnknownTask(name) from None
 
 
+def get_for_job(name: str, trace_context: Any) -> TaskOptions:
+    """Like get(), but with the OPTIONS of the django.tasks backend that enqueued the job."""
+    task = get(name)
+    if trace_context is None or task.framework_adapter is None:
+        return task
+    return task.framework_adapter.get_job_options(trace_context) or task
+
+
 def find(name: str) -> TaskOptions | None:
     """Return the task with this name, or None if this process can't import it."""
     if name not in _tasks_by_name:

@@ -240,7 +240,7 @@ class InlineWorker:
         Return the stored outcome, or None if the run crashed or lost its lease.
         """
         try:
-            task = registry.get(job.task)
+            task = registry.get_for_job(job.task, job.trace_context)
         except UnknownTask:
             task = None
         context = InlineContext(job, task, self._skips_sleeps)

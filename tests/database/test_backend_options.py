@@ -8,6 +8,7 @@ import sys
 from datetime import datetime, timedelta
 from types import ModuleType
 from unittest import mock
+from uuid import uuid4
 
 import pytest
 from django.db import connections
@@ -18,6 +19,7 @@ from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.supervisor.killed_runs import load_claimed_job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
 from tests.support.shares import count_turns, sweep
@@ -217,6 +219,71 @@ def test_max_attempts_comes_from_backend_passed_to_using(settings, work):
     django_task.enqueue()
     django_task.using(backend="often").enqueue()
     assert [job.max_attempts for job in Job.objects.order_by("pk")] == [1, 9]
+
+
+def set_backends(settings, **options_by_alias):
+    settings.TASKS = {
+        alias: {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": options}
+        for alias, options in options_by_alias.items()
+    }
+
+
+@pytest.mark.parametrize(
+    "enqueue",
+    [
+        lambda chosen: chosen.enqueue(),
+        lambda chosen: Job.objects.dispatch(chosen),
+        lambda chosen: Job.objects.dispatch_many([JobSpec(chosen)] * 2),
+    ],
+)
+def test_job_runs_with_options_of_backend_passed_to_using(settings, module, enqueue):
+    ended = []
+    set_backends(
+        settings,
+        default={"timeout": 100, "on_success": ended.append},
+        bulk={"timeout": 600, "expires": 900},
+    )
+    source = (
+        "def work(context): return context.task.timeout, context.task_result.backend"
+    )
+    exec(source, vars(module))
+    django_task = task(takes_context=True)(module.work)
+    for alias, timeout in (("bulk", 600), ("default", 100)):
+        enqueue(django_task.using(backend=alias))
+        job = Job.objects.latest("pk")
+        assert (job.expires_at is not None) is (alias == "bulk")
+        run_jobs()
+        result = django_task.get_result(str(job.pk))
+        result.refresh()
+        assert result.return_value == [timeout, alias]
+        assert result.backend == result.task.backend == alias
+    assert len(ended) == Job.objects.count()
+
+
+def test_supervisor_and_why_follow_the_backend_while_it_exists(settings, work):
+    set_backends(settings, default={"timeout": 100}, bulk={"timeout": 600})
+    task(work).using(backend="bulk").enqueue()
+    claim()
+    job = load_claimed_job(Job.objects.all(), uuid4())
+    assert registry.get_for_job(job.task, job.trace_context).timeout == 600
+    assert "time limit of 600 s" in str(Job.objects.get().why())
+    set_backends(settings, default={"timeout": 100}, bulk={"timeout": 700})
+    assert "time limit of 700 s" in str(Job.objects.get().why())
+    set_backends(settings, default={"timeout": 100})
+    assert "time limit of 100 s" in str(Job.objects.get().why())
+    assert default_task_backend.get_result(str(job.id)).backend == "default"
+
+
+def test_enqueue_warns_about_retention_of_another_backend(settings, work):
+    set_backends(
+        settings,
+        default={"retention": 60},
+        same={"retention": 60},
+        bulk={"retention": 5},
+    )
+    task(work).using(backend="same").enqueue()
+    with pytest.warns(RuntimeWarning, match="retention of the backend 'bulk'"):
+        task(work).using(backend="bulk").enqueue()
 
 
 def test_using_accepts_job_options():

@@ -368,7 +368,7 @@ class Executor:
 
     def _create_run(self, job: ClaimedJob, received_at: float) -> Run:
         try:
-            task = registry.get(job.task)
+            task = registry.get_for_job(job.task, job.trace_context)
         except UnknownTask:
             task = None  # The runner handles an unknown task.
         limit = self.timeout_policy.create_time_limit(job, task)

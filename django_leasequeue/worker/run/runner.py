@@ -131,7 +131,7 @@ class TaskCall:
 def prepare_task_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcome:
     """Return the job's task bound to its arguments, or an outcome if it can't be called."""
     try:
-        task = registry.get(job.task)
+        task = registry.get_for_job(job.task, job.trace_context)
     except UnknownTask as error:
         return unknown_task_outcome(job, error)
     if job.recoveries or job.lost_alone:

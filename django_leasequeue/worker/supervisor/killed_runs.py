@@ -227,7 +227,7 @@ def load_killed_run(killed: KilledRun, database: str) -> Run | None:
         # invalid JSON, which makes the callbacks receive None.
         job.args = job.kwargs = ""
     try:
-        task = registry.get(job.task)
+        task = registry.get_for_job(job.task, job.trace_context)
     except UnknownTask:
         task = None
     run = Run(job, task, JobContext(job, task, Event()))
