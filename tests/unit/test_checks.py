@@ -354,11 +354,11 @@ def get_messages(check, **options):
     ("options", "text", "cure"),
     [
         ({"retry_on": OSError}, "retry_on, but only one", {"max_attempts": 2}),
-        ({"backoff": float}, "backoff, but only one", {"max_attempts": 1}),
+        ({"backoff": abs}, "backoff, but only one", {"max_attempts": 1}),
         ({"discard_on": OSError}, "Set max_attempts", {"queue": "patient"}),
         ({"on_retry": repr}, "on_retry", {"schedule": every(days=1, max_attempts=2)}),
-        ({"backoff": float}, "backoff", {"schedule": every(days=1, queue="patient")}),
-        ({"backoff": float}, "backoff", {"module": "an.extension"}),
+        ({"backoff": abs}, "backoff", {"schedule": every(days=1, queue="patient")}),
+        ({"backoff": abs}, "backoff", {"module": "an.extension"}),
         (
             {"max_attempts": 2, "retry_on": OSError, "discard_on": Exception},
             "OSError in retry_on",
@@ -401,7 +401,7 @@ def test_w211_option_without_effect(settings, options, text, cure):
 
 @pytest.mark.parametrize("is_per_queue", [False, True])
 def test_w211_backoff_setting_without_attempts(settings, is_per_queue):
-    values = {"BACKOFF": float}
+    values = {"BACKOFF": abs}
     settings.LEASEQUEUE = {"QUEUES": {"default": values}} if is_per_queue else values
     [message] = get_messages(tasks.check_backoff_setting)
     assert "Set MAX_ATTEMPTS" in message

@@ -21,7 +21,7 @@ from django.db import Error, InterfaceError, OperationalError, connections
 from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.servers import check_server_product
 from django_leasequeue.clock import to_seconds
-from django_leasequeue.conf import conf
+from django_leasequeue.conf import conf, get_raw_settings
 from django_leasequeue.db.transactions import is_same_database_in_subprocess
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.queues import (
@@ -407,7 +407,9 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
         warn_about_unknown_queues(options)
         if options.job is None:
             warn_about_connection_limit(options)
-        if conf.main_thread and options.threads > 1 and arguments["threads"] is None:
+        # Ignore the default of the Celery bridge, which has its own check of THREADS.
+        wants_main_thread = get_raw_settings().get("MAIN_THREAD")
+        if wants_main_thread and options.threads > 1 and arguments["threads"] is None:
             logger.warning(
                 "MAIN_THREAD has no effect with several threads. Set THREADS to 1, or pass "
                 "--threads to choose for this worker."
