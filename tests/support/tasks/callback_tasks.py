@@ -40,7 +40,7 @@ def dispatch_another(ended):
     kill_own_process.dispatch(ended.args[0])
 
 
-@task(max_recoveries=0, on_failure=say, on_retry=say, on_success=say)
+@task(max_attempts=1, max_recoveries=0, on_failure=say, on_retry=say, on_success=say)
 def kill_own_process(path):
     """Kill the current process with SIGKILL, including any other jobs that it is running."""
     os.kill(os.getpid(), signal.SIGKILL)
