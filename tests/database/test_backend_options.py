@@ -11,6 +11,7 @@ from unittest import mock
 from uuid import uuid4
 
 import pytest
+from django.core.management import call_command
 from django.db import connections
 
 from django_leasequeue import Dedup, JobSpec, Rate, every
@@ -258,6 +259,22 @@ def test_job_runs_with_options_of_backend_passed_to_using(settings, module, enqu
         assert result.return_value == [timeout, alias]
         assert result.backend == result.task.backend == alias
     assert len(ended) == Job.objects.count()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_worker_follows_the_backend_for_task_of_another_package(settings, module):
+    set_backends(settings, first={"timeout": 100}, bulk={"timeout": 600})
+    settings.TASKS = settings.TASKS | {"default": {"BACKEND": IMMEDIATE_BACKEND}}
+    source = (
+        "def work(context): return context.task.timeout, context.task_result.backend"
+    )
+    exec(source, vars(module))
+    django_task = task(takes_context=True)(module.work)
+    for alias in ("first", "bulk"):
+        django_task.using(backend=alias).enqueue()
+    call_command("runjobs", "--drain", "--in-process")
+    results = [job.result for job in Job.objects.order_by("pk")]
+    assert results == [[100, "first"], [600, "bulk"]]
 
 
 def test_supervisor_and_why_follow_the_backend_while_it_exists(settings, work):

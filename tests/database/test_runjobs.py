@@ -156,6 +156,7 @@ def test_exclude_is_repeatable_and_typo_is_logged(drain_in_process, caplog):
     assert "'defualt'" in line and line.endswith("Did you mean 'default'?")
 
 
+@every_database
 @pytest.mark.parametrize("flags", [[], ["--threads=2"]])
 def test_main_thread_with_several_threads_is_logged(settings, caplog, flags):
     settings.LEASEQUEUE = {"MAIN_THREAD": True}
