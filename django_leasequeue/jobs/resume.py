@@ -25,6 +25,7 @@ from django_leasequeue.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
+from django_leasequeue.jobs.duplicates import DedupKey
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.resume_plan import (
@@ -89,6 +90,7 @@ def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResu
     }
     remaining, followers = plan.to_retry | plan.waiting, set[int]()
     retry_counts = Counter[int]()
+    holders: dict[DedupKey, int] = {}
     deadline, is_stalled = None, False
     while remaining:
         current = db.retry_transient(
@@ -109,6 +111,7 @@ def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResu
             followers,
             is_resume=True,
             keep_steps=keep_steps,
+            holders=holders,
         )
         log_job_changes(rows.db, retried=part.retried)
         result.retried.update(part.retried)

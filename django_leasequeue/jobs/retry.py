@@ -36,6 +36,7 @@ from django_leasequeue.jobs.batching import (
 )
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
+from django_leasequeue.jobs.duplicates import DedupKey
 from django_leasequeue.jobs.error_list import get_last_entry
 from django_leasequeue.jobs.retry_order import DependencyNode, RetryPlan
 from django_leasequeue.jobs.row_updates import build_restart_columns
@@ -50,7 +51,8 @@ if TYPE_CHECKING:
 _FINISHED_FILTER = {"status__in": sorted(FINAL)}
 # The reasons why jobs couldn't be retried, keyed by job id. Each reason is also stored
 # under the name of the job's group, so that the jobs that wait for the group are skipped.
-SkipReasons = MutableMapping[DependencyNode, DedupAcquireResult]
+# A busy job's reason is stored under its dedup key too, so that no older job takes the id.
+SkipReasons = MutableMapping[DependencyNode | DedupKey, DedupAcquireResult]
 
 
 class RetryResult(NamedTuple):
@@ -101,6 +103,7 @@ class _RetryRequest(NamedTuple):
     followers: set[int]
     is_resume: bool
     keep_steps: bool
+    holders: dict[DedupKey, int]
 
 
 def retry(
@@ -109,18 +112,22 @@ def retry(
     *,
     is_resume: bool = False,
     keep_steps: bool = False,
+    holders: dict[DedupKey, int] | None = None,
 ) -> RetryResult:
     """Make the selected finished jobs pending again, with fresh attempts. Return a RetryResult.
 
     Of several jobs with the same dedup id, only one can be retried: the one that still
-    has the id, or else the newest.
+    has the id, or else the newest. A worker may finish that job and free the id while the
+    retry is still in progress, so the job is recorded in `holders`. Calls that belong to
+    one operation share this dict.
 
     A retried job that depends on other jobs waits for them again. Its id is added to
     the `followers` set. With `is_resume`, a job that isn't due yet keeps its `run_at`,
     and each job's event records the resume. With `keep_steps`, the jobs continue instead
     of starting over.
     """
-    request = _RetryRequest(selection, followers, is_resume, keep_steps)
+    holders = {} if holders is None else holders
+    request = _RetryRequest(selection, followers, is_resume, keep_steps, holders)
     result = _retry_in_order(request, selection.ids)
     for batch in sorted_id_batches(
         result.unfinished.intersection(selection.ids_with_expiry)
@@ -143,6 +150,13 @@ def _retry_in_order(request: _RetryRequest, ids: list[int]) -> RetryResult:
     result = RetryResult(set(), {}, set(), set(), set())
     skipped: SkipReasons = {}
     without_id = frozenset(plan.ids_needing_dedup_id)
+    keys = plan.dedup_key_by_job_id
+    request.holders.update(plan.unfinished_holders)
+
+    def record(part: RetryResult) -> None:
+        merge_batch_results(result, part)
+        request.holders.update({keys[pk]: pk for pk in part.retried if pk in keys})
+
     for is_without_id, consecutive_ids in groupby(
         plan.get_ids_in_retry_order(), without_id.__contains__
     ):
@@ -151,15 +165,13 @@ def _retry_in_order(request: _RetryRequest, ids: list[int]) -> RetryResult:
             # because each may have to wait for another transaction that is using the
             # id.
             for pk in consecutive_ids:
-                merge_batch_results(
-                    result, _retry_job_without_dedup_id(request, pk, plan, skipped)
-                )
+                record(_retry_job_without_dedup_id(request, pk, plan, skipped))
             continue
         for batch in split_into_batches(list(consecutive_ids)):
             part, newly_skipped = db.retry_transient(
                 rows.db, RETRY_SECONDS, _retry_batch, request, batch, plan, skipped
             )
-            merge_batch_results(result, part)
+            record(part)
             skipped.update(newly_skipped)
     if plan.ids_needing_dedup_id != without_id:
         # Other jobs took over some dedup ids while this retry was in progress. That
@@ -246,6 +258,8 @@ def _record_skipped_job(
         result.conflicts[pk] = holder
     else:
         result.busy.add(pk)
+        if key := plan.dedup_key_by_job_id.get(pk):
+            skipped.setdefault(key, takeover_result)
 
 
 def _make_pending(
@@ -320,9 +334,15 @@ def _retry_job_without_dedup_id(
     """
     rows, result = request.selection.rows, RetryResult(set(), {}, set(), set(), set())
     change = partial(_reacquire_dedup_id_and_retry, request=request)
-    takeover_result = _get_predecessor_skip_reason(
-        pk, plan, skipped
-    ) or dedup_takeover.retry_on_dedup_race(rows, change, pk)
+    key = plan.dedup_key_by_job_id[pk]
+    rival = skipped.get(key)
+    if (holder := request.holders.get(key, pk)) != pk:
+        rival = DedupAcquireStatus.HELD_BY_OTHER_JOB, holder
+    takeover_result = (
+        _get_predecessor_skip_reason(pk, plan, skipped)
+        or rival
+        or dedup_takeover.retry_on_dedup_race(rows, change, pk)
+    )
     if takeover_result[0] is DedupAcquireStatus.ACQUIRED:
         result.retried.add(pk)
         return result

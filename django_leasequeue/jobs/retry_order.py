@@ -17,6 +17,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.duplicates import DedupKey
 from django_leasequeue.states import FINAL
 from django_leasequeue.workflows import dependencies
 
@@ -34,6 +35,10 @@ class RetryPlan:
     ids: set[int]
     # The ids of finished jobs whose dedup id was taken by another job.
     ids_needing_dedup_id: set[int] = field(default_factory=set)
+    # The queue and dedup id of each job that has an id, or has released one.
+    dedup_key_by_job_id: dict[int, DedupKey] = field(default_factory=dict)
+    # The pending and running jobs that hold their dedup id until they finish.
+    unfinished_holders: dict[DedupKey, int] = field(default_factory=dict)
     # Both dicts are keyed by job id. They hold the job's group label, and the jobs and
     # groups that it depends on.
     group_by_job_id: dict[int, str] = field(default_factory=dict)
@@ -46,20 +51,21 @@ class RetryPlan:
         """Read the groups, dependencies and dedup ids of these jobs."""
         plan = cls(set(ids))
         is_follower = dependencies.has_dependencies_condition(rows)
-        columns = "pk", "status", "group", "dedup_id", "released_dedup_id", is_follower
+        dedup_columns = "queue", "dedup_id", "released_dedup_id", "dedup_hold"
+        columns = "pk", "status", "group", is_follower, *dedup_columns
         edges = dependencies.get_dependency_queryset(rows).values_list(
             "job_id", "predecessor_id", "group"
         )
         for batch in sorted_id_batches(plan.ids):
             followers = []
             jobs = db.filter_by_ids(rows, batch).order_by().values_list(*columns)
-            for pk, status, group, dedup_id, released_dedup_id, follows in jobs:
-                if (
-                    status in FINAL
-                    and dedup_id is None
-                    and released_dedup_id is not None
-                ):
+            for pk, status, group, follows, queue, dedup_id, released, hold in jobs:
+                if dedup_id or released:
+                    plan.dedup_key_by_job_id[pk] = queue, dedup_id or released
+                if status in FINAL and released and not dedup_id:
                     plan.ids_needing_dedup_id.add(pk)
+                elif status not in FINAL and dedup_id and hold == "finished":
+                    plan.unfinished_holders[queue, dedup_id] = pk
                 if group is not None:
                     plan.group_by_job_id[pk] = group
                 if follows:
@@ -101,12 +107,14 @@ class RetryPlan:
     def split_into_independent_batches(self) -> list[list[int]]:
         """Split the job ids into batches that can be retried in any order.
 
-        Jobs that are linked by dependencies or must reacquire a dedup id stay in one
+        Jobs that are linked by dependencies or compete for a dedup id stay in one
         batch.
         """
         awaited = self._build_dependency_graph()
         nodes = set(awaited).union(*awaited.values())
-        linked = self.ids_needing_dedup_id | (self.ids & nodes)
+        keys = self.dedup_key_by_job_id
+        contested = {keys[pk] for pk in self.ids_needing_dedup_id}
+        linked = {pk for pk in self.ids if pk in nodes or keys.get(pk) in contested}
         return [
             *sorted_id_batches(self.ids - linked),
             *([sorted(linked)] if linked else []),

@@ -1,14 +1,19 @@
 """Tests for manual retry() racing with retries, dispatches, prunes and row locks."""
 
+import contextlib
+
 import pytest
+from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_leasequeue import db, dedup
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import dedup_takeover
+from django_leasequeue.jobs import batching, dedup_takeover
 from django_leasequeue.jobs import retry as retry_module
 from django_leasequeue.jobs.retry import _retry_batch
 from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
+from tests.admin.actions import perform_action
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import (
@@ -335,3 +340,50 @@ def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
         assert retry(job) == {"busy": {job.pk}}
     assert refused
     assert row(job)["status"] == "failed"
+
+
+# --- Racing with a worker
+
+
+@pytest.mark.parametrize(
+    ("way", "newest"),
+    [
+        *((way, "failed") for way in ("retry", "resume", "command", "admin")),
+        ("retry", "released"),
+        ("retry", "pending"),
+    ],
+)
+def test_older_duplicate_stays_failed_if_newest_finishes_meanwhile(
+    way, newest, request, monkeypatch
+):
+    monkeypatch.setattr(batching, "BATCH_SIZE", 1)
+    client = way == "admin" and request.getfixturevalue("admin_client")
+    old = create_job_with_released_dedup_id()
+    column = "released_dedup_id" if newest == "released" else "dedup_id"
+    new = JobFactory(
+        failed=newest != "pending", args=[1, 2], **DEDUP_JOB_FIELDS, **{column: "k"}
+    )
+
+    def act():
+        if way == "admin":
+            perform_action(client, "retry", old, new)
+        elif way == "command":
+            with contextlib.suppress(CommandError):
+                call_command("jobs", "retry", "--status=failed", "--yes")
+        else:
+            assert getattr(Job.objects.all(), way)().conflicts == {old.pk: new.pk}
+
+    step = "_retry_job_without_dedup_id" if newest == "released" else "_retry_batch"
+    with paused(retry_module, step, after=True) as pause, in_thread(act) as acting:
+        pause.wait()
+        run_jobs()
+        pause.resume()
+        acting.result(DEADLINE)
+    assert [row(job)["status"] for job in (old, new)] == ["failed", "succeeded"]
+
+
+@requires_row_locks
+def test_older_duplicate_does_not_overtake_a_locked_one():
+    old, new = (create_job_with_released_dedup_id() for _ in range(2))
+    with locked([new]):
+        assert retry(old, new) == {"busy": {old.pk, new.pk}}

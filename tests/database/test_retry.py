@@ -315,3 +315,9 @@ def test_conflict_leaves_transaction_usable():
         "conflicts": {old.pk: new.pk},
     }
     assert row(other)["status"] == Status.PENDING
+
+
+def test_one_job_per_dedup_id_is_retried_although_its_window_has_closed():
+    old = JobFactory(failed=True, released_dedup_id="k")
+    new = JobFactory(failed=True, dedup_id="k", dedup_until=DatabaseNow(-1))
+    assert queryset_for(old, new).retry().conflicts == {old.pk: new.pk}

@@ -473,12 +473,15 @@ class Model:
         If a job is skipped because of such a conflict, its followers are skipped too.
         """
         skipped = []  # Contains (job, the other job that holds its dedup id) pairs.
+        retried = {}  # One job for each dedup id, even if its window has closed.
 
         def retry(job):
             if job.status in UNFINISHED_STATUSES:
                 return "unfinished"
             holders = [holder for other, holder in skipped if _follows(job, other)]
             dedup_key = job.queue, job.released_dedup_id
+            if job.released_dedup_id and dedup_key in retried:
+                holders.append(retried[dedup_key])
             if holder := holders[0] if holders else self._get_dedup_holder(*dedup_key):
                 skipped.append((job, holder))
                 return "conflicts", holder.name
@@ -487,6 +490,7 @@ class Model:
             run_at = max(job.run_at, self.now) if is_resume else self.now
             self._start_round(job, keep_steps)
             job.run_at, job.awaits_jobs = run_at, bool(job.after)
+            retried[job.queue, job.dedup_id] = job
             return "retried"
 
         def must_reacquire_dedup_id(job):
