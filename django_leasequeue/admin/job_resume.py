@@ -44,6 +44,7 @@ from django_leasequeue.admin.job_page import (
 )
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.resume import resume
+from django_leasequeue.jobs.retry_warnings import find_outdated_jobs
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status
@@ -150,6 +151,10 @@ class JobResumeAdmin(JobActionsAdmin):
             and display.format_count(count, count == limit),
             "repeated": self._describe_repeated_steps(request, with_steps),
         }
+        if outdated := find_outdated_jobs(_get_job_table(), ids):
+            context["outdated_warning"] = _(
+                "These jobs expired or were replaced by a newer job, but would run: %(jobs)s."
+            ) % {"jobs": _summarize_ids(sorted(outdated))}
         if not (count or failed.exists()):
             return context
         if job is not None:

@@ -62,6 +62,7 @@ class JobSelection:
         self._sees_latest_commits = db.reads_see_latest_commits(connections[rows.db])
         self._state_hash_by_job_id: dict[int, int] = {}
         self.ids_with_expiry: list[int] = []
+        self.succeeded_ids: list[int] = []
         jobs = self._queryset.values_list(
             "pk", "expires_at", "share", *_CHANGE_DETECTION_COLUMNS
         )
@@ -71,11 +72,17 @@ class JobSelection:
             self._state_hash_by_job_id[pk] = hash(tuple(version))
             if expires_at is not None:
                 self.ids_with_expiry.append(pk)
+            if version[_CHANGE_DETECTION_COLUMNS.index("status")] == Status.SUCCEEDED:
+                self.succeeded_ids.append(pk)
         self.ids = sorted(self._state_hash_by_job_id)
 
     def get_named_ids(self) -> set[int]:
         """Return the ids that the queryset asks for explicitly, with `pk` or `pk__in`."""
         return get_filter_values(self._queryset, "id")
+
+    def asks_for_status(self, status: Status) -> bool:
+        """Return whether the queryset's filter names this status."""
+        return status in get_filter_values(self._queryset, "status")
 
     def lock(self, candidates: QuerySet[Job, RowT]) -> list[RowT]:
         """Lock and return the rows of `candidates` that are still selected, skipping locked rows.

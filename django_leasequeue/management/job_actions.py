@@ -5,7 +5,7 @@ selects jobs, asks for confirmation, changes the jobs and reports the result.
 """
 
 import sys
-from argparse import ArgumentParser
+from argparse import ArgumentParser, BooleanOptionalAction
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.change import ChangeRequest, get_change_error
+from django_leasequeue.jobs.retry_warnings import find_outdated_jobs
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
@@ -167,6 +168,13 @@ def add_action_arguments(subcommand: ActionSubcommand, parser: ArgumentParser) -
         parser.add_argument(
             flag, type=value_type, metavar=metavar, help=text, dest=f"new_{name}"
         )
+    if subcommand.action is actions.RETRY:
+        parser.add_argument(
+            "--outdated",
+            action=BooleanOptionalAction,
+            help="Whether to retry jobs that expired or were replaced by a newer job. By "
+            "default they are retried, with a warning.",
+        )
     add_filter_arguments(parser, limit=MAX_JOBS_PER_ACTION)
     parser.add_argument(
         "--yes", action="store_true", help="Don't ask for confirmation."
@@ -190,6 +198,8 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     if subcommand.options:
         _validate_new_values(context, options, selected)
         options["let_expire"] = True
+    if action is actions.RETRY and not context.arguments["outdated"]:
+        _omit_or_report_outdated_jobs(context, selected)
     if selected and not _ask_for_confirmation(context, action, selected):
         return "Nothing was changed."
     ids_by_outcome: dict[str, set[int]] = {
@@ -238,6 +248,20 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         if unchanged_count
         else None
     )
+
+
+def _omit_or_report_outdated_jobs(
+    context: CommandContext, selected: dict[int, Any]
+) -> None:
+    ids = find_outdated_jobs(context.jobs, selected)
+    if context.arguments["outdated"] is False:
+        for pk in ids:
+            del selected[pk]
+    elif ids and not context.arguments["ids"]:
+        context.stderr.write_text(
+            "The retry includes jobs that expired or were replaced by a newer job: "
+            f"{format_job_ids(ids)}. Use --no-outdated to leave them out, or --outdated."
+        )
 
 
 def _warn_about_suspended_jobs(context: CommandContext, jobs: Iterable[Any]) -> None:

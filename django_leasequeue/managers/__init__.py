@@ -17,6 +17,7 @@ from django.db import Error, models
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.clock import Duration
 from django_leasequeue.dedup import DispatchOutcome, expired_job_condition
 from django_leasequeue.exceptions import WaitTimeout
@@ -41,6 +42,7 @@ from django_leasequeue.jobs.immediate import run_if_immediate
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.resume import ResumeResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
+from django_leasequeue.jobs.retry_warnings import find_outdated_jobs, get_retry_warnings
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.jobs.wait import Poller, all_finished
 from django_leasequeue.managers.base import alters_data, queryset_only
@@ -265,13 +267,17 @@ class JobQuerySet(WorkerQuerySetMethods):
         return await sync_to_async(self.cancel)()
 
     @queryset_only
-    def retry(self) -> RetryResult:
+    def retry(self, *, outdated: bool | None = None) -> RetryResult:
         """Retry the finished jobs in this queryset, by making them pending and due now.
 
         Their attempts, steps, results and progress are reset, but their errors are
         kept. A job is skipped if another job now holds its dedup id. If job B depends
         on job A and both are selected, B is retried together with A or after it. If A
         is skipped, so is B.
+
+        `outdated` is whether to include jobs that expired or were replaced by a newer job.
+        By default they are retried after a RuntimeWarning. So are succeeded jobs, unless
+        the filter names their status. A job that is selected by its id causes no warning.
 
         Returns a RetryResult that lists the retried jobs, and the skipped ones by
         reason. Available only on a queryset.
@@ -280,18 +286,36 @@ class JobQuerySet(WorkerQuerySetMethods):
         rows stay locked until it ends, and a rollback undoes the retry. Transient
         database errors are retried for 10 s, and then raised.
         """
+        selection, warnings = self._plan_retry(outdated)
+        for message in warnings:
+            warn_at_caller(message)
+        return self._retry(selection)
+
+    @queryset_only
+    async def aretry(self, *, outdated: bool | None = None) -> RetryResult:
+        """See retry()."""
+        selection, warnings = await sync_to_async(self._plan_retry)(outdated)
+        for message in warnings:
+            warn_at_caller(message)
+        return await sync_to_async(self._retry)(selection)
+
+    def _plan_retry(self, outdated: bool | None) -> tuple[JobSelection, list[str]]:
+        """Return the jobs to retry, and the warnings to issue in the caller's thread."""
+        if outdated is not None:
+            check_boolean("outdated", outdated)
         selection = self._cancel_expired_and_select()
+        if outdated is False:
+            omitted = find_outdated_jobs(selection.rows, selection.ids)
+            selection.ids = [pk for pk in selection.ids if pk not in omitted]
+        return selection, get_retry_warnings(selection, outdated)
+
+    def _retry(self, selection: JobSelection) -> RetryResult:
         followers: set[int] = set()
         rows, result = selection.rows, retry.retry(selection, followers)
         log_job_changes(rows.db, retried=result.retried)
         if followers:
             groups.unblock_dependent_jobs_on_commit(rows, waiting=followers)
         return result
-
-    @queryset_only
-    async def aretry(self) -> RetryResult:
-        """See retry()."""
-        return await sync_to_async(self.retry)()
 
     @queryset_only
     def resume(self, *, keep_steps: bool | None = None) -> ResumeResult:

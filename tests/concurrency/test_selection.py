@@ -147,7 +147,7 @@ def test_ordering_determines_distinct_on_selection():
 def test_job_cancelled_as_expired_by_action_stays_selected():
     job = JobFactory()
     expire(job)
-    assert Job.objects.pending().retry().retried == {job.pk}
+    assert Job.objects.pending().retry(outdated=True).retried == {job.pk}
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
@@ -155,4 +155,4 @@ def test_locked_expired_job_is_busy():
     job = JobFactory()
     expire(job)
     with locked([job]):
-        assert Job.objects.all().retry().busy == {job.pk}
+        assert Job.objects.all().retry(outdated=True).busy == {job.pk}

@@ -1,0 +1,73 @@
+"""Find the jobs that a bulk retry probably includes by mistake."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from django.db.models import OuterRef, Q, QuerySet, Subquery
+
+from django_leasequeue import db
+from django_leasequeue.caller_warnings import describe_jobs
+from django_leasequeue.dedup import expired_job_condition
+from django_leasequeue.jobs import events
+from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.states import Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
+
+def find_outdated_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
+    """Return the unsuccessful jobs in `ids` that expired, or that a newer job has replaced."""
+    ids, outdated = set(ids), set()
+    successors = rows.filter(
+        queue=OuterRef("queue"),
+        dedup_id=OuterRef("released_dedup_id"),
+        pk__gt=OuterRef("pk"),
+        status=Status.SUCCEEDED,
+    ).exclude(args=OuterRef("args"), kwargs=OuterRef("kwargs"))
+    jobs = rows.order_by().annotate(
+        has_expired=expired_job_condition(),
+        successor=Subquery(successors.order_by().values("pk")),
+    )
+    is_unsuccessful = Q(status__in=[Status.FAILED, Status.CANCELLED]) | Q(
+        has_expired=True
+    )
+    columns = "pk", "has_expired", "superseded_by", "successor", "events"
+    for batch in sorted_id_batches(ids):
+        ended = db.filter_by_ids(jobs, batch).filter(is_unsuccessful)
+        outdated |= {
+            pk
+            for pk, has_expired, superseded_by, successor, log in ended.values_list(
+                *columns
+            )
+            if has_expired
+            or superseded_by
+            or any(
+                event["kind"] == events.SUPERSEDED
+                for event in events.parse_events(log)[-1:]
+            )
+            # A successor that is retried too keeps the dedup id.
+            or (successor and successor not in ids)
+        }
+    return outdated
+
+
+def get_retry_warnings(selection: JobSelection, outdated: bool | None) -> list[str]:
+    """Return warnings about succeeded and outdated jobs that the caller hasn't asked for."""
+    messages = []
+    unnamed = set(selection.ids) - selection.get_named_ids()
+    succeeded = unnamed.intersection(selection.succeeded_ids)
+    if succeeded and not selection.asks_for_status(Status.SUCCEEDED):
+        messages.append(
+            f"retry() repeats work that has succeeded: {describe_jobs(succeeded)}. Filter by "
+            "status='failed', or by status='succeeded' or finished() if you mean to repeat it."
+        )
+    if outdated is None and (ids := find_outdated_jobs(selection.rows, unnamed)):
+        messages.append(
+            "retry() runs work that has expired or was replaced by a newer job: "
+            f"{describe_jobs(ids)}. Pass outdated=False to leave it out, or outdated=True."
+        )
+    return messages
