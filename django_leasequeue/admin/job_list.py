@@ -28,7 +28,7 @@ from django_leasequeue.jobs.obstacles import (
     PendingState,
 )
 from django_leasequeue.jobs.search import JobSearch
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue
 from django_leasequeue.private_api.querysets import get_ordering
 from django_leasequeue.states import Status
 
@@ -302,6 +302,13 @@ class JobChangeList(OnlyListedFieldsChangeList):
                     "permission to view them."
                 )
             )
+        filters = self._get_indexable_filters()
+        if filters.state == PendingState.READY:
+            paused = Queue.objects.using(self.queryset.db).paused()
+            if (
+                paused.filter(name=filters.queue) if filters.queue else paused
+            ).exists():
+                notes.append(_("Due jobs of paused queues are listed under “Paused”."))
         return notes
 
     @property

@@ -29,7 +29,7 @@ from django_leasequeue.management.arguments import (
     validate_queue_name_argument,
 )
 from django_leasequeue.management.terminal import TerminalWriter, to_json
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 
@@ -99,11 +99,8 @@ def filter_jobs(
     caller must also apply --error and --message, which SQL can't express.
     """
     arguments, jobs = context.arguments, context.jobs.order_by("-pk")
-    if arguments["state"] is not None:
-        jobs, statuses = (
-            jobs.filter(get_filter_for_pending_state(arguments["state"])),
-            None,
-        )
+    if (state := arguments["state"]) is not None:
+        statuses = None
     statuses = arguments["status"] or statuses
     if statuses:
         jobs = jobs.filter(status__in=statuses)
@@ -125,7 +122,18 @@ def filter_jobs(
             if not statuses or not FINAL.issuperset(statuses):
                 ended |= Q(finished_at=None, **{f"created_at__{lookup}": at})
             jobs = jobs.filter(ended)
-    return jobs
+    if state == PendingState.READY:
+        _warn_about_paused_jobs(context, jobs)
+    return jobs if state is None else jobs.filter(get_filter_for_pending_state(state))
+
+
+def _warn_about_paused_jobs(context: CommandContext, jobs: QuerySet[Job]) -> None:
+    paused = jobs.filter(get_filter_for_pending_state(PendingState.PAUSED))
+    if Queue.objects.using(jobs.db).paused().exists() and paused.exists():
+        context.stderr.write_text(
+            "--state ready leaves out the due jobs of paused queues. Select them with "
+            "--state paused."
+        )
 
 
 def get_error_filter(context: CommandContext) -> ErrorFilter:

@@ -403,3 +403,11 @@ def test_row_of_links_marks_the_current_page(admin_client):
     html = page(admin_client, JOBS)
     current = re.findall(r'leasequeue-tool"><a href="([^"]*)" aria-current', html)
     assert current == [JOBS]
+
+
+def test_state_ready_points_to_the_jobs_of_paused_queues(admin_client):
+    JobFactory(queue="mail"), JobFactory()
+    Queue.objects.pause("mail")
+    for query, is_shown in ("", True), ("&queue=mail", True), ("&queue=default", False):
+        page = admin_client.get(f"{JOBS}?state=ready{query}")
+        assert ("jobs of paused queues" in page.content.decode()) == is_shown

@@ -904,3 +904,14 @@ def test_each_subcommand_has_help(jobs, capsys):
         assert "--json" in text and "--database" in text
     with pytest.raises(CommandError, match=r"jobs list\|show\||invalid choice"):
         call_command("jobs")
+
+
+@pytest.mark.parametrize(
+    "command", [["list"], ["cancel", "--yes"], ["resume", "--yes"]]
+)
+def test_state_ready_points_to_the_jobs_of_paused_queues(jobs, command):
+    JobFactory(queue="mail")
+    Queue.objects.pause("mail")
+    assert "--state paused" in jobs(*command, "--state=ready", "--json").err
+    assert "paused" not in jobs(*command, "--state=ready", "--queue=default").err
+    assert Job.objects.pending().exists()
