@@ -9,7 +9,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
 from django_leasequeue.db import DatabaseNow, deletes
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Slots
 from django_leasequeue.tasks import registry
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
@@ -127,3 +127,11 @@ def test_database_error_becomes_command_error(prunejobs):
 def test_unknown_database_is_rejected():
     with pytest.raises(CommandError, match="invalid choice: 'none such'"):
         call_command("prunejobs", "--database=none such")
+
+
+def test_unused_concurrency_keys_are_removed(prunejobs):
+    Slots.objects.create(key="order:1", used_at=DatabaseNow(-DAY))
+    prunejobs("--dry-run")
+    assert Slots.objects.exists()
+    prunejobs()
+    assert not Slots.objects.exists()

@@ -16,7 +16,7 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.run_counts import merge_worker_reports
-from django_leasequeue.monitoring.stack_requests import delete_expired_requests
+from django_leasequeue.worker.child.pruner import delete_unused_rows
 from django_leasequeue.worker.stopping import (
     StopState,
     create_stop_signal_handler,
@@ -69,7 +69,7 @@ class Command(StrictOptionsCommand):
                 # overall totals. Workers normally do this periodically, but short-lived
                 # ones exit before they get to it.
                 merge_worker_reports(jobs.db)
-                delete_expired_requests(jobs.db)
+                delete_unused_rows(jobs.db)
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
             if find_unknown_queues(queues, jobs):
                 raise CommandError(

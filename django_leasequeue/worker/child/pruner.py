@@ -96,6 +96,12 @@ _PRUNE_LEASE_SECONDS = 60.0
 _LEASE_RENEWAL_INTERVAL_SECONDS = 10.0
 
 
+def delete_unused_rows(database: str) -> None:
+    """Delete everything besides jobs that workers and `prunejobs` prune."""
+    Job.objects.using(database).prune_slots()
+    stack_requests.delete_expired_requests(database)
+
+
 class Pruner(BackgroundThread):
     """A background thread that deletes old jobs, running from `start()` to `close()`.
 
@@ -165,14 +171,13 @@ class Pruner(BackgroundThread):
         has_backlog = bool(counts) and self._stop_event.is_set()
         if is_full and not has_backlog and clock.now() - began > _SLOW_PRUNE_SECONDS:
             self._full_prune.release(_MAX_PRUNE_PAUSE_SECONDS)
-        Job.objects.using(self._database).prune_slots()
         if counts:
             logger.info(
                 "Removed finished jobs: %s.",
                 ", ".join(f"{n:,} {status}" for status, n in sorted(counts.items())),
                 extra={"removed": dict(counts), "database": self._database},
             )
-        stack_requests.delete_expired_requests(self._database)
+        delete_unused_rows(self._database)
 
     def _pause_and_renew_lease(self) -> bool:
         """Pause after a batch and renew the lease; return whether to continue pruning."""
