@@ -7,6 +7,7 @@ from django.apps import apps
 from django.db import connection, models
 from django.db.models.signals import post_delete, pre_delete
 
+from django_leasequeue.checks.other_apps import check_cascading_foreign_keys
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -159,3 +160,11 @@ def test_foreign_key_unknown_to_django_keeps_row(settings):
         finally:
             cursor.execute("DROP TABLE foreign_rows")
     assert Job.objects.prune() == {"succeeded": 1}
+
+
+@pytest.mark.parametrize(
+    ("on_delete", "ids"), [(models.CASCADE, ["leasequeue.W305"]), (models.SET_NULL, [])]
+)
+def test_cascading_foreign_key_is_reported(on_delete, ids):
+    with model_with_job_fk(on_delete, null=True):
+        assert [message.id for message in check_cascading_foreign_keys()] == ids
