@@ -254,7 +254,7 @@ def test_late_check_leaves_follower_of_retried_job_waiting(group, status):
     with run_paused_at(
         followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ):
-        assert Job.objects.all().retry().retried == {first.pk}
+        assert Job.objects.finished().retry().retried == {first.pk}
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
     check_followers(first.pk)
@@ -355,7 +355,7 @@ def test_retry_skips_followers_of_locked_predecessor(group):
     last = dispatch_follower(job)
     Job.objects.all().cancel()
     with locked([first]):
-        assert Job.objects.all().retry().busy == {first.pk, job.pk, last.pk}
+        assert Job.objects.finished().retry().busy == {first.pk, job.pk, last.pk}
 
 
 # --- A predecessor with a dedup id

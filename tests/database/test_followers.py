@@ -312,7 +312,7 @@ def test_finished_follower_is_retried_without_predecessor(collect):
     )
     run_jobs()
     Job.objects.filter(pk=first.pk).remove()
-    Job.objects.all().retry()
+    Job.objects.finished().retry()
     run_jobs(raises=False)
     assert state(plain) == "succeeded"
     assert row(reader)["errors"][-1]["exception_class"].endswith("JobGone")

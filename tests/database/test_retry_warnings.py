@@ -5,6 +5,7 @@ from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db.models import Q
 
+from django_leasequeue import Concurrency
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from tests.admin.actions import request_action
@@ -55,7 +56,7 @@ def jobs():
     """Return the ids of four outdated jobs, and of two that are worth a retry."""
     expire(expired := JobFactory())
     Job.objects.all().run_now()
-    newest_only = add.using(concurrency="k", supersedes=True)
+    newest_only = add.using(concurrency=Concurrency("k", supersedes=True))
     superseded, newest = (newest_only.dispatch(1, 2).job for _ in range(2))
     newest.cancel()
     last_run = JobFactory(failed=True, superseded_by=newest.pk)
