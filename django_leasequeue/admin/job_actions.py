@@ -490,7 +490,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 "These jobs now expire before they are due, and won't run: %(jobs)s."
             )
             self.message_user(
-                request, text % {"jobs": _format_job_ids(lost)}, messages.WARNING
+                request, text % {"jobs": format_job_ids(lost)}, messages.WARNING
             )
         if "retried" in results and "refused" not in results:
             cancelled = followers.get_dependents_still_cancelled(
@@ -542,7 +542,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Show the user one message for each outcome of the action."""
         for outcome, template in job_action.result_messages.items():
             if ids := results.get(outcome):
-                text = template % {"count": len(ids), "jobs": _format_job_ids(ids)}
+                text = template % {"count": len(ids), "jobs": format_job_ids(ids)}
                 level = (
                     messages.SUCCESS
                     if job_action.get_log_message(outcome)
@@ -562,7 +562,7 @@ def _get_suspended_jobs_warning(jobs: Iterable[Any]) -> str:
         "A new due time doesn't end a sleep or a wait for a signal. If these jobs run early, "
         "they go back to waiting: %(jobs)s."
     )
-    return text % {"jobs": _format_job_ids(ids)} if ids else ""
+    return text % {"jobs": format_job_ids(ids)} if ids else ""
 
 
 def _build_claim_counts_hidden_field(
@@ -578,7 +578,7 @@ def _build_claim_counts_hidden_field(
     return {"runs": ",".join(f"{pk}:{number}" for pk, number in claims.items())}
 
 
-def _format_job_ids(ids: dict[int, int | None]) -> str:
+def format_job_ids(ids: dict[int, int | None]) -> str:
     """Format job ids for a message. If another job prevented a job's change, name that job too."""
     labels = [
         str(pk)

@@ -36,6 +36,7 @@ from django_leasequeue.admin.job_actions import (
     MAX_ITEMS_IN_SUMMARY,
     MAX_JOBS_PER_ACTION,
     JobActionsAdmin,
+    format_job_ids,
     parse_job_ids,
 )
 from django_leasequeue.admin.job_page import (
@@ -154,7 +155,7 @@ class JobResumeAdmin(JobActionsAdmin):
         if outdated := find_outdated_jobs(_get_job_table(), ids):
             context["outdated_warning"] = _(
                 "These jobs expired or were replaced by a newer job, but would run: %(jobs)s."
-            ) % {"jobs": _summarize_ids(sorted(outdated))}
+            ) % {"jobs": format_job_ids(dict.fromkeys(outdated))}
         if not (count or failed.exists()):
             return context
         if job is not None:

@@ -25,8 +25,8 @@ from django_leasequeue.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
-from django_leasequeue.jobs.duplicates import DedupKey
 from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.tasks.job_spec import DedupKey
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.resume_plan import (
     JOB_COLUMNS,

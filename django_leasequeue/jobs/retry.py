@@ -36,13 +36,13 @@ from django_leasequeue.jobs.batching import (
 )
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
-from django_leasequeue.jobs.duplicates import DedupKey
 from django_leasequeue.jobs.error_list import get_last_entry
 from django_leasequeue.jobs.retry_order import DependencyNode, RetryPlan
 from django_leasequeue.jobs.row_updates import build_restart_columns
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.steps.resuming import delete_fatal_timeouts
+from django_leasequeue.tasks.job_spec import DedupKey
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.jobs.batching import sorted_id_batches
-from django_leasequeue.jobs.duplicates import DedupKey
 from django_leasequeue.states import FINAL
+from django_leasequeue.tasks.job_spec import DedupKey
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:

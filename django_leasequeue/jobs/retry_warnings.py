@@ -37,7 +37,9 @@ def find_outdated_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
     )
     columns = "pk", "has_expired", "superseded_by", "successor", "events"
     for batch in sorted_id_batches(ids):
-        ended = db.filter_by_ids(jobs, batch).filter(is_unsuccessful)
+        ended = db.filter_by_ids(jobs, batch).filter(
+            db.prevent_index_use(is_unsuccessful, using=rows.db)
+        )
         outdated |= {
             pk
             for pk, has_expired, superseded_by, successor, log in ended.values_list(

@@ -61,7 +61,8 @@ def jobs():
     newest.cancel()
     last_run = JobFactory(failed=True, superseded_by=newest.pk)
     replaced, same = (
-        JobFactory(failed=True, released_dedup_id="d", args=[n]) for n in (1, 2)
+        JobFactory(failed=True, released_dedup_id="d", dedup_hold="finished", args=[n])
+        for n in (1, 2)
     )
     JobFactory(succeeded=True, dedup_id="d", args=[2])
     return [expired.pk, superseded.pk, last_run.pk, replaced.pk], {newest.pk, same.pk}

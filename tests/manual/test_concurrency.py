@@ -102,7 +102,7 @@ def test_new_queue_rate_neither_limits_nor_counts_waiting_jobs(page, settings):
     dispatch_to_mail_queue(page, 4)
     set_mail_rate(settings, 2)
     assert len(run_jobs()) == 4
-    Job.objects.all().retry()
+    Job.objects.finished().retry()
     assert len(run_jobs()) == 4
     dispatch_to_mail_queue(page, 4)
     assert len(run_jobs()) == 2
