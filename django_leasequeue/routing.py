@@ -9,9 +9,11 @@ from collections.abc import Iterable
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, router
+from django.db import DEFAULT_DB_ALIAS, connections, router
 
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.private_api.framework import get_routers
+from django_leasequeue.private_api.transactions import is_test_case_atomic_block
 
 
 def has_queue_router() -> bool:
@@ -63,3 +65,23 @@ def check_queue_database(queues: Iterable[str], using: str) -> None:
                 f"DATABASE_ROUTERS keeps the queue {queue!r} in the database {alias!r}, not "
                 f"in {using!r}. Use that database, or another queue."
             )
+
+
+def warn_if_routed_out_of_transaction(using: str) -> None:
+    """Warn if the routers chose a database that the caller's transaction doesn't cover."""
+    if (
+        using != DEFAULT_DB_ALIAS
+        and _is_atomic(DEFAULT_DB_ALIAS)
+        and not _is_atomic(using)
+    ):
+        warn_at_caller(
+            f"The job is stored in the database {using!r}, outside your transaction, so it "
+            "can start before your commit and survives a rollback. Dispatch in "
+            "transaction.on_commit(). To dispatch at once, name the database, as in "
+            f"task.using(database={using!r}) or the OPTIONS of a TASKS backend."
+        )
+
+
+def _is_atomic(alias: str) -> bool:
+    connection = connections[alias]
+    return connection.in_atomic_block and not is_test_case_atomic_block(connection, -1)

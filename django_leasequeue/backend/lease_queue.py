@@ -14,6 +14,7 @@ from asgiref.sync import sync_to_async
 from django.core.checks import CheckMessage
 from django.db import router
 
+from django_leasequeue import routing
 from django_leasequeue.backend import framework, results
 from django_leasequeue.backend.framework import (
     BaseTaskBackend,
@@ -137,7 +138,10 @@ class LeaseQueueBackend(BaseTaskBackend):
         InvalidTask, or the errors that `Job.objects.dispatch` raises for invalid
         arguments and dedup ids.
         """
-        return self._enqueue(task, args, kwargs, self._get_job_queryset())[1]
+        jobs = self._get_job_queryset()
+        if not self.database:
+            routing.warn_if_routed_out_of_transaction(jobs.db)
+        return self._enqueue(task, args, kwargs, jobs)[1]
 
     def _enqueue(
         self,

@@ -97,3 +97,20 @@ def check_cascading_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
         and field.related_model is Job
         and field.remote_field.on_delete is CASCADE
     ]
+
+
+@register("leasequeue")
+def check_tenant_apps(**kwargs: Any) -> list[CheckMessage]:
+    """Warn if django-tenants gives each tenant its own job table."""
+    entries = getattr(settings, "TENANT_APPS", ())
+    if not any(entry.partition(".")[0] == "django_leasequeue" for entry in entries):
+        return []
+    return [
+        make_check_message(
+            "W306",
+            "django_leasequeue is in TENANT_APPS, so a tenant's jobs are stored in its own "
+            "schema, where no worker looks for them.",
+            "List the app only in SHARED_APPS. Once the jobs in the tenants' schemas are no "
+            "longer needed, drop the queue's tables there.",
+        )
+    ]

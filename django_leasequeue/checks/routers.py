@@ -1,18 +1,21 @@
-"""The system check for routers that spread queues over several databases."""
+"""The system checks for routers that keep jobs in other databases."""
 
 import contextlib
 from collections.abc import Iterator
 from typing import Any
 
+from django.apps import apps
 from django.core.checks import CheckMessage, register
 from django.core.exceptions import ImproperlyConfigured
-from django.db import router
+from django.db import DEFAULT_DB_ALIAS, router
 
 from django_leasequeue import routing
 from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.tasks import make_per_task_check
 from django_leasequeue.jobs.queues import get_declared_queues
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.options import TaskOptions
 
 
 @register("leasequeue")
@@ -54,3 +57,26 @@ def _find_problems(queue: str) -> Iterator[str]:
             f"{prefix} db_for_write() sends its jobs to {other!r}. There, job.delete() "
             "would delete another job with the same id."
         )
+
+
+@register("leasequeue")
+@make_per_task_check
+def check_atomic_task_databases(task: TaskOptions) -> Iterator[CheckMessage]:
+    """Warn if an atomic task's transaction covers none of the project's models."""
+    alias = routing.get_queue_database(task.queue)
+    if not task.atomic or alias == DEFAULT_DB_ALIAS:
+        return
+    # A router for tenants or shards may be unable to answer outside a request.
+    with contextlib.suppress(Exception):
+        if not any(
+            router.db_for_write(model) == alias
+            for model in apps.get_models()
+            if not model._meta.app_label.startswith(Job._meta.app_label)
+        ):
+            yield make_check_message(
+                "W127",
+                f"The transaction of the atomic task {task.name!r} is in the database "
+                f"{alias!r}, so its writes to your models are never rolled back.",
+                "Use transaction.atomic() in the task instead, and make the task safe to "
+                "repeat. Silence this check if the task only dispatches jobs.",
+            )

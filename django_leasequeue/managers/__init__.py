@@ -169,7 +169,7 @@ class JobQuerySet(WorkerQuerySetMethods):
             raise unexpected_option_error("JobQuerySet.dispatch", options)
         spec = JobSpec(task, args, kwargs, **options)
         prepared = prepare_job(spec)
-        rows = self._get_queryset_for_queues([prepared.values["queue"]])
+        rows = self._get_dispatch_queryset([prepared.values["queue"]])
         if spec.after is not None or spec.after_group:
             resolve_batch_dependencies([spec], [prepared], rows)
         with db.add_migration_hint(rows):
@@ -206,7 +206,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         in order, as if they were dispatched one by one. Raises what dispatch() raises.
         """
         spec_list, batch = prepare_batch(specs)
-        rows = self._get_queryset_for_queues(
+        rows = self._get_dispatch_queryset(
             series.first.values["queue"] for series in batch
         )
         if (

@@ -60,6 +60,13 @@ class BaseQuerySet(models.QuerySet[ModelT]):
             alias = routing.get_common_database(queues, advice)
         return rows if alias is None else rows.using(alias)
 
+    def _get_dispatch_queryset(self, queues: Iterable[str]) -> models.QuerySet[ModelT]:
+        """Like _get_queryset_for_queues(), but warn if the caller's transaction is elsewhere."""
+        rows = self._get_queryset_for_queues(queues)
+        if get_explicit_db_alias(self) is None:
+            routing.warn_if_routed_out_of_transaction(rows.db)
+        return rows
+
     def _get_unfiltered_queryset(self) -> models.QuerySet[ModelT]:
         """Return a queryset of the whole table on the write database, ignoring any filter."""
         return type(self)(

@@ -83,6 +83,7 @@ def assert_released_without_a_kill(process, job):
     values = row(job)
     assert (values["status"], values["recoveries"]) == (Status.PENDING, 0)
     assert "Releasing jobs that did not finish in time" in process.output
+    assert "raise --shutdown-timeout" in process.output
     assert "was killed" not in process.output
 
 

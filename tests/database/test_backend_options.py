@@ -6,13 +6,13 @@ Job.objects.dispatch().
 
 import sys
 from datetime import datetime, timedelta
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 from uuid import uuid4
 
 import pytest
 from django.core.management import call_command
-from django.db import connections
+from django.db import connections, transaction
 
 from django_leasequeue import Dedup, JobSpec, Rate, every
 from django_leasequeue.backend import LeaseTask
@@ -473,6 +473,13 @@ def test_leasequeue_task_context_has_no_task_result():
 
 
 # --- Other databases, time zones and dependencies
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_enqueue_outside_the_transaction_warns(settings):
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda *_, **__: "other")]
+    with transaction.atomic(), pytest.warns(RuntimeWarning, match="on_commit"):
+        tasks.answer.enqueue()
 
 
 @pytest.mark.django_db(databases=["default", "other"])

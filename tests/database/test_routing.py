@@ -67,6 +67,7 @@ FOLLOW_OPTIONS = [{"after": Group("pages")}, {"after_group": "pages"}]
 
 @pytest.mark.parametrize("options", FOLLOW_OPTIONS, ids=str)
 @pytest.mark.parametrize("queues", [("default", "mail"), ("mail", "default")], ids=str)
+@pytest.mark.filterwarnings("ignore:.*outside your transaction")
 def test_follower_of_a_group_in_another_database_is_refused(options, queues, settings):
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": {"mail": {}}}
     follower = add.using(queue=queues[1], **options)
@@ -97,6 +98,7 @@ def test_dedup_id_holds_in_the_routed_database():
 
 
 @pytest.mark.parametrize(("alias", "kept"), [("default", ["mail"]), ("other", [])])
+@pytest.mark.filterwarnings("ignore:.*outside your transaction")
 def test_dispatch_joins_only_the_transaction_of_its_database(alias, kept):
     with pytest.raises(ZeroDivisionError), transaction.atomic(using=alias):
         mail.dispatch(1, 2)

@@ -38,12 +38,31 @@ def test_dispatch_is_not_part_of_other_database_transaction(jobs_router):
     """Rolling back the other database's transaction keeps the job."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
         User.objects.create_user("ann")
-        tasks.add.dispatch(1, 2)
+        tasks.add.using(database="other").dispatch(1, 2)
         assert Job.objects.using("other").count() == 1
         raise ZeroDivisionError
     assert not User.objects.exists()
     assert Job.objects.using("other").count() == 1
     assert not Job.objects.using("default").exists()
+
+
+def test_dispatch_outside_the_transaction_warns_before_it_writes(jobs_router):
+    for dispatch in (
+        lambda: tasks.add.dispatch(1, 2),
+        lambda: Job.objects.dispatch_many([tasks.add.spec(1, 2)]),
+    ):
+        with pytest.raises(RuntimeWarning, match="on_commit"), transaction.atomic():
+            dispatch()
+    assert not Job.objects.exists()
+    with transaction.atomic(using="other"), transaction.atomic():
+        assert tasks.add.dispatch(1, 2).added
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_transaction_of_a_test_case_does_not_count(jobs_router):
+    assert tasks.add.dispatch(1, 2).added
+    with pytest.warns(RuntimeWarning, match="on_commit"), transaction.atomic():
+        tasks.add.dispatch(1, 2)
 
 
 def test_dispatch_on_commit(jobs_router):

@@ -4,6 +4,7 @@ import importlib
 import re
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -24,7 +25,11 @@ from django_leasequeue.checks.databases import (
     check_database_servers,
     check_database_settings,
 )
-from django_leasequeue.checks.other_apps import check_celery_bridge_is_installed
+from django_leasequeue.checks.other_apps import (
+    check_celery_bridge_is_installed,
+    check_tenant_apps,
+)
+from django_leasequeue.checks.routers import check_atomic_task_databases
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.tasks import registry
 from tests.support.processes import ROOT
@@ -646,6 +651,21 @@ def test_no_warning_if_router_allows_job_tables_nowhere(databases, settings):
     databases(default=sqlite(timeout=1))
     settings.DATABASE_ROUTERS = [NoMigrationsRouter()]
     assert check_database_settings() == []
+
+
+def test_w127_atomic_task_apart_from_the_models(settings):
+    assert check_atomic_task_databases() == []
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_queue=lambda queue: "other")]
+    assert set(check_ids(check_atomic_task_databases())) == {"W127"}
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda model: "other")]
+    assert check_atomic_task_databases() == []
+
+
+def test_w306_job_table_for_each_tenant(settings):
+    settings.TENANT_APPS = ["shop"]
+    assert check_tenant_apps() == []
+    settings.TENANT_APPS = ["shop", "django_leasequeue"]
+    assert check_ids(check_tenant_apps()) == ["W306"]
 
 
 def test_empty_default_database(databases, settings):

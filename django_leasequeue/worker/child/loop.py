@@ -246,7 +246,9 @@ class WorkerLoop:
             self._idle_sleep.close()
         if unfinished:
             logger.warning(
-                "Releasing jobs that did not finish in time (%s): %s.",
+                "Releasing jobs that did not finish in time (%s): %s. They will start "
+                "over. To keep their progress, use steps or context.each(), or raise "
+                "--shutdown-timeout.",
                 self._stop_state.reason,
                 unfinished,
                 extra={"jobs": unfinished},
