@@ -1,7 +1,7 @@
 """The base class, argparse actions and argparse types shared by the management commands."""
 
 import sys
-from argparse import Action, ArgumentError, ArgumentParser, ArgumentTypeError, Namespace
+from argparse import Action, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any, TypeVar
@@ -20,12 +20,12 @@ T = TypeVar("T")
 class StrictOptionsCommand(BaseCommand):
     """A management command with stricter option handling.
 
-    It rejects an option that is repeated with different values, and validates keyword
+    It warns about an option that is repeated with different values, and validates keyword
     arguments passed to call_command().
     """
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        reject_conflicting_repeated_options(parser)
+        warn_about_repeated_options(parser)
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Validate the options, then run the command.
@@ -48,13 +48,13 @@ class StrictOptionsCommand(BaseCommand):
         return super().execute(*args, **options)
 
 
-def reject_conflicting_repeated_options(parser: ArgumentParser) -> None:
-    """Make a parser reject options that are repeated with different values.
+def warn_about_repeated_options(parser: ArgumentParser) -> None:
+    """Make a parser warn about options that are repeated with different values.
 
     Call this before adding any options, since it changes the default argparse action
     that they get.
     """
-    parser.register("action", None, StoreOnceAction)
+    parser.register("action", None, KeepLastValueAction)
     parser.set_defaults(parser=parser)
 
 
@@ -64,10 +64,11 @@ def reject_conflicting_repeated_options(parser: ArgumentParser) -> None:
 _SEEN_OPTIONS_ATTR = "given_options"
 
 
-class StoreOnceAction(Action):
-    """Store an option's value, but reject a repeat with a different value.
+class KeepLastValueAction(Action):
+    """Store an option's last value, and print a warning if an earlier one differs.
 
-    By default, argparse would silently keep the last value.
+    The user may be overriding an option that a wrapper script passes, or may expect both
+    values to apply.
     """
 
     def __call__(
@@ -78,40 +79,28 @@ class StoreOnceAction(Action):
         option_string: str | None = None,
     ) -> None:
         seen_options = vars(namespace).setdefault(_SEEN_OPTIONS_ATTR, set())
-        if self.option_strings and self.dest in seen_options:
-            values = self.merge_repeated_values(getattr(namespace, self.dest), values)
+        first = getattr(namespace, self.dest, None)
+        if self.option_strings and self.dest in seen_options and first != values:
+            values, advice = self.merge_repeated_values(first, values)
+            sys.stderr.write(f"{self.option_strings[0]} is given twice. {advice}\n")
         seen_options.add(self.dest)
         setattr(namespace, self.dest, values)
 
-    def merge_repeated_values(self, first: Any, second: Any) -> Any:
-        """Return the value to store when the option is given a second time."""
-        if first != second:
-            raise ArgumentError(
-                self, f"given twice, as {str(first)!r} and {str(second)!r}; keep one."
-            )
-        return first
+    def merge_repeated_values(self, first: Any, second: Any) -> tuple[Any, str]:
+        """Return the value to store for a repeated option, and a sentence for the user."""
+        # JSON may contain a job's hidden arguments.
+        if isinstance(second, list | dict):
+            return second, "Using the last value."
+        return second, f"Using {second}, not {first}."
 
 
-class JoinWithCommasAction(StoreOnceAction):
+class JoinWithCommasAction(KeepLastValueAction):
     """Store a comma-separated list. Repeating the option appends to the list."""
 
-    def merge_repeated_values(self, first: str, second: str) -> str:
-        return first if first == second else f"{first},{second}"
-
-
-class KeepLastValueAction(StoreOnceAction):
-    """Keep the last value of a repeated option, and print a warning if the values differ.
-
-    This lets a user override an option, such as --threads, that a wrapper script
-    already passes.
-    """
-
-    def merge_repeated_values(self, first: Any, second: Any) -> Any:
-        if first != second:
-            sys.stderr.write(
-                f"{self.option_strings[0]} is given twice. Using {second}, not {first}.\n"
-            )
-        return second
+    def merge_repeated_values(self, first: str, second: str) -> tuple[str, str]:
+        # Earlier releases kept only the last list.
+        both = f"{first},{second}"
+        return both, f"Using both, as in {self.option_strings[0]} {both}."
 
 
 # --- The --database option

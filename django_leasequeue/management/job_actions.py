@@ -41,7 +41,7 @@ from django_leasequeue.steps.reports import current_wait_expression
 from django_leasequeue.worker.log import plural
 from django_leasequeue.workflows import dependencies, followers
 
-# Maximum number of jobs that one invocation of the command changes.
+# Maximum number of jobs that one invocation of the command changes, unless --limit is given.
 MAX_JOBS_PER_ACTION = 10_000
 # Maximum number of entries in a summary: job ids in a result message, or lines of job
 # counts per task in the confirmation prompt.
@@ -309,11 +309,6 @@ def _fetch_selected_jobs(
     arguments = context.arguments
     require_ids_or_filters(context)
     limit = arguments["limit"]
-    if limit > MAX_JOBS_PER_ACTION:
-        raise usage_error(
-            f"At most {MAX_JOBS_PER_ACTION:,} jobs can be changed at a time. Lower --limit "
-            "and repeat the command."
-        )
     if len(set(arguments["ids"])) > limit:
         raise usage_error(f"More ids were given than --limit allows ({limit:,}).")
     if arguments["ids"]:

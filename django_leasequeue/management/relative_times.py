@@ -51,7 +51,8 @@ def resolve_time_options(
     CommandError for an invalid value.
 
     A number such as 20490701 could be a date or a number of seconds. It is an error if
-    the command changes jobs (`changes_jobs`), and only a warning otherwise.
+    the command changes jobs (`changes_jobs`) and a wrong guess would do harm, and only a
+    warning otherwise.
     """
     values = {}
     for name, (flag, time_flag, _) in _TIME_OPTIONS.items():
@@ -61,7 +62,7 @@ def resolve_time_options(
             if isinstance(value, str | int | float):
                 text = str(value).strip()
                 ambiguity = _describe_time_ambiguity(text, flag, time_flag)
-                if ambiguity and changes_jobs:
+                if ambiguity and changes_jobs and not _is_safe_as_seconds(text, flag):
                     raise ValueError(ambiguity)
                 value = (
                     _parse_absolute_or_relative_time(text)
@@ -107,6 +108,17 @@ def _describe_time_ambiguity(text: str, flag: str, time_flag: str) -> str | None
     return (
         f"{text!r} could be {reading} or a number of seconds. For a time, write {time_flag} "
         f"2049-07-01T08:00; for seconds, write {flag} {text}s."
+    )
+
+
+def _is_safe_as_seconds(text: str, flag: str) -> bool:
+    """Return whether a command that changes jobs may read an ambiguous number as seconds.
+
+    A script that computes its seconds can arrive at any number. But a date that is misread
+    in --until or --older-than would select nearly every job, as would a long one in --since.
+    """
+    return flag in ("--delay", "--since") and len(text.partition(".")[0]) < len(
+        "YYYYMMDD"
     )
 
 

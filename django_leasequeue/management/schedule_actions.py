@@ -34,8 +34,6 @@ from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.worker.log import plural
 
 HELP = "List schedules with their ticks and problems, or put, pause, resume, run or remove one."
-# Default for --limit when schedules are listed as a table. JSON output is unlimited by default.
-_DEFAULT_LIST_LIMIT = 1000
 # The options that each action takes.
 _OPTIONS_BY_ACTION = {
     "list": ("search", "limit"),
@@ -98,7 +96,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add(
         "--limit",
         type=parse_limit_argument,
-        help=f"list: maximum number of schedules. Default: {_DEFAULT_LIST_LIMIT}; as JSON, all.",
+        help="list: maximum number of schedules. Default: all.",
     )
     add("--task", help="put: the name of the task.")
     add("--cron", metavar="LINE", help="put: a cron line, such as '0 7 * * MON'.")
@@ -293,13 +291,12 @@ def _list_schedules(
     rows = rows.order_by("name").defer("args", "kwargs", "former")
     if search:
         rows = rows.filter(name__contains=search)
+    schedules = list(rows[:limit])
     if context.wants_json:
-        schedules = list(rows[:limit])
         context.print_json([_schedule_as_dict(schedule) for schedule in schedules])
         _print_warnings(context, schedules)
         return
-    stdout, limit = context.stdout, limit or _DEFAULT_LIST_LIMIT
-    schedules = list(rows[:limit])
+    stdout = context.stdout
     if not schedules:
         stdout.write_text(
             "No schedule matches."

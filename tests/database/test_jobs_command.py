@@ -669,7 +669,6 @@ def test_action_usage_errors(jobs, monkeypatch, verb):
         ([job.pk], "without a terminal: add --yes"),
         ([job.pk, "--json"], "without a terminal: add --yes"),
         (["--yes"], "Specify job ids"),
-        (["--queue=q", "--limit=10001"], "At most 10,000 jobs"),
         ([1, 2, "--limit=1"], "More ids were given"),
     ]:
         output = jobs(*verb.split(), *arguments)
@@ -915,3 +914,12 @@ def test_state_ready_points_to_the_jobs_of_paused_queues(jobs, command):
     assert "--state paused" in jobs(*command, "--state=ready", "--json").err
     assert "paused" not in jobs(*command, "--state=ready", "--queue=default").err
     assert Job.objects.pending().exists()
+
+
+def test_limit_may_exceed_its_default(jobs, monkeypatch):
+    monkeypatch.setattr(
+        "django_leasequeue.management.job_actions.MAX_JOBS_PER_ACTION", 1
+    )
+    JobFactory.create_batch(3, failed=True)
+    jobs("delete", "--status=failed", "--limit=2", "--yes")
+    assert Job.objects.count() == 1

@@ -28,7 +28,7 @@ def remaining_ids():
     return sorted(Job.objects.values_list("pk", flat=True))
 
 
-@pytest.mark.parametrize("flag", ["--until", "--since", "--older-than"])
+@pytest.mark.parametrize("flag", ["--until", "--older-than"])
 def test_a_number_that_looks_like_a_date_deletes_nothing(flag):
     jobs = [create_finished_job(400 * DAY), create_finished_job(0)]
     for text, reading in {
@@ -53,12 +53,21 @@ def test_every_modifying_subcommand_rejects_ambiguous_number(subcommand):
         call_command("jobs", subcommand, until="23.12", yes=True)
 
 
+def test_computed_seconds_in_since_are_accepted_with_a_warning(capsys):
+    old, _ = create_finished_job(DAY), create_finished_job(0)
+    call_command("jobs", "delete", "--since=1835", "--yes")
+    assert remaining_ids() == [old]
+    assert "write --since 1835s" in capsys.readouterr().err
+
+
 def test_delay_that_looks_like_a_timestamp_is_rejected():
     with pytest.raises(CommandError, match=r"Unix timestamp .* write --run-at"):
         call_command("jobs", "change", "1", "--delay=1798275637", "--yes")
 
 
-@pytest.mark.parametrize("text", ["1.5", "2000", str(34 * 60), str(130 * DAY)])
+@pytest.mark.parametrize(
+    "text", ["1.5", "12.5", "2000", "2026", str(34 * 60), str(130 * DAY)]
+)
 def test_an_ordinary_delay_in_seconds_is_accepted(text):
     job = JobFactory()
     before = database_now("default")
@@ -67,8 +76,8 @@ def test_an_ordinary_delay_in_seconds_is_accepted(text):
     assert before <= start <= database_now("default")
 
 
-@pytest.mark.parametrize("option", ["--delay=24.1", "--older-than=1.5"])
-def test_decimals_that_could_be_dates_are_rejected(option):
+@pytest.mark.parametrize("option", ["--since=01122026", "--older-than=1.5"])
+def test_numbers_that_could_be_dates_are_rejected(option):
     with pytest.raises(CommandError, match="could be a date"):
         call_command("jobs", "change", "1", option, "--yes")
 

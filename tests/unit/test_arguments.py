@@ -13,7 +13,7 @@ from django.core.management import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_leasequeue.management.arguments import StoreOnceAction
+from django_leasequeue.management.arguments import KeepLastValueAction
 from django_leasequeue.management.commands.runjobs import build_worker_options
 
 COMMANDS = find_commands(f"{apps.get_app_config('leasequeue').path}/management")
@@ -37,7 +37,7 @@ def test_no_option_silently_keeps_only_its_last_value(command):
     last_value_wins = {
         action.dest
         for action in options_with_values(get_parser(command))
-        if not isinstance(action, StoreOnceAction | argparse._AppendAction)
+        if not isinstance(action, KeepLastValueAction | argparse._AppendAction)
     }
     assert last_value_wins == {
         "verbosity",
@@ -49,10 +49,6 @@ def test_no_option_silently_keeps_only_its_last_value(command):
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("jobs delete --queue a --queue b", "--queue: given twice, as 'a' and 'b'"),
-        ("jobs delete --older 7d --older-than 1d", "given twice, as '7d' and '1d'"),
-        ("prunejobs --queue a --queue b", "--queue: given twice"),
-        ("runjobs --job 1 --job 2", "--job: given twice"),
         ("jobs delete --stat failed", "could match --status, --state"),
         ("checkjobs --queue a,b", "one queue, not 'a,b'"),
         ("jobs list --queue *", r"one queue, not '\*'"),
@@ -71,14 +67,24 @@ def test_usage_errors(command, message):
         call_command(*command.split())
 
 
-def test_an_option_may_be_repeated_with_the_same_value():
-    assert get_parser("runjobs").parse_args(["--job=2"] * 2).job == 2
-
-
-def test_last_repeated_worker_option_wins_with_a_warning(capsys):
-    """A script with `runjobs --threads=4 "$@"` must still start its worker."""
-    assert get_parser("runjobs").parse_args(["--threads=4", "--threads=8"]).threads == 8
-    assert capsys.readouterr().err == "--threads is given twice. Using 8, not 4.\n"
+@pytest.mark.parametrize(
+    ("command", "name", "values", "expected", "warning"),
+    [
+        ("runjobs", "job", "2 2", 2, ""),
+        ("runjobs", "threads", "4 8", 8, "Using 8, not 4."),
+        ("runjobs", "queues", "a b", "a,b", "Using both, as in --queues a,b."),
+        ("prunejobs", "queue", "a b", "b", "Using b, not a."),
+        ("jobs delete", "limit", "9 5", 5, "Using 5, not 9."),
+        ("jobs schedules", "args", "[1] [2]", [2], "Using the last value."),
+    ],
+)
+def test_repeated_option(command, name, values, expected, warning, capsys):
+    """A script such as `runjobs --threads=4 "$@"` lets its caller override an option."""
+    command, *argv = [*command.split(), *(f"--{name}={v}" for v in values.split())]
+    assert expected in vars(get_parser(command).parse_args(argv)).values()
+    assert capsys.readouterr().err == (
+        warning and f"--{name} is given twice. {warning}\n"
+    )
 
 
 @settings(derandomize=True, database=None, max_examples=40)

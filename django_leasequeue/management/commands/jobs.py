@@ -25,7 +25,7 @@ from django_leasequeue.management import job_reports as reports
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     get_database_alias,
-    reject_conflicting_repeated_options,
+    warn_about_repeated_options,
 )
 from django_leasequeue.management.job_actions import (
     ACTION_SUBCOMMANDS,
@@ -127,7 +127,7 @@ class Command(StrictOptionsCommand):
             subparser = subparsers.add_parser(
                 name, help=subcommand.help, description=subcommand.help
             )
-            reject_conflicting_repeated_options(subparser)
+            warn_about_repeated_options(subparser)
             subcommand.add_arguments(subparser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:

@@ -31,7 +31,6 @@ from django_leasequeue.jobs.queues import (
 )
 from django_leasequeue.management.arguments import (
     JoinWithCommasAction,
-    KeepLastValueAction,
     StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
@@ -101,19 +100,16 @@ class Command(StrictOptionsCommand):
         )
         parser.add_argument(
             "--processes",
-            action=KeepLastValueAction,
             type=int,
             help="Number of child processes.",
         )
         parser.add_argument(
             "--threads",
-            action=KeepLastValueAction,
             type=int,
             help="How many synchronous jobs each process runs concurrently.",
         )
         parser.add_argument(
             "--async-tasks",
-            action=KeepLastValueAction,
             type=int,
             help="How many async jobs each process runs concurrently, in addition to --threads. "
             "A process stops claiming jobs of both kinds while either limit is reached.",
@@ -132,7 +128,6 @@ class Command(StrictOptionsCommand):
         )
         parser.add_argument(
             "--for",
-            action=KeepLastValueAction,
             dest="duration",
             type=parse_duration_argument,
             help="Fire due schedules and run jobs until nothing is due or this time, such as "
@@ -148,14 +143,12 @@ class Command(StrictOptionsCommand):
         )
         parser.add_argument(
             "--stop-after",
-            action=KeepLastValueAction,
             type=int,
             metavar="N",
             help="Exit with 0 after N jobs in total; the child processes share them evenly.",
         )
         parser.add_argument(
             "--max-jobs",
-            action=KeepLastValueAction,
             type=int,
             metavar="N",
             help="Replace a child process after N jobs, or slightly earlier to stagger the "
@@ -163,7 +156,6 @@ class Command(StrictOptionsCommand):
         )
         parser.add_argument(
             "--max-memory",
-            action=KeepLastValueAction,
             type=int,
             metavar="MIB",
             help="Replace a child process that uses more than this many MiB, once it has run at "
@@ -171,7 +163,6 @@ class Command(StrictOptionsCommand):
         )
         parser.add_argument(
             "--shutdown-timeout",
-            action=KeepLastValueAction,
             type=float,
             metavar="SECONDS",
             help="How long running jobs get to finish when the worker shuts down.",
