@@ -64,7 +64,9 @@ class Dedup:
     def __post_init__(self) -> None:
         check_storable_string("dedup id", self.id, MAX_DEDUP_ID_LENGTH)
         for name in DEDUP_BOOLEAN_OPTIONS:
-            check_boolean(name, getattr(self, name))
+            if not isinstance(value := getattr(self, name), bool):
+                check_boolean(name, value)
+                object.__setattr__(self, name, bool(value))
         if self.window is not None and not self.window:
             raise ValueError(f"ttl must be more than 0, not {self.ttl}.")
         if self.until not in (None, "finished", "removed"):

@@ -34,10 +34,20 @@ def check_integer(
 
 
 def check_boolean(label: str, value: Any) -> None:
-    """Raise TypeError unless the value is a bool, 0, 1 or None.
+    """Raise TypeError unless the value is a bool, 0, 1, None or a string that bool() reads right.
 
-    This catches strings such as "False", which would count as true.
+    Flags often come from the environment, where "False" would count as true.
     """
+    if isinstance(value, str) and value.lower() in (
+        "",
+        "1",
+        "on",
+        "t",
+        "true",
+        "y",
+        "yes",
+    ):
+        return
     if value not in (True, False, None):
         raise TypeError(f"{label} must be True or False, not {value!r}.")
 

@@ -45,6 +45,7 @@ class StrictOptionsCommand(BaseCommand):
                         check_boolean(name, value)
                     except TypeError as error:
                         raise CommandError(str(error), returncode=2) from None
+                    options[name] = bool(value)
         return super().execute(*args, **options)
 
 

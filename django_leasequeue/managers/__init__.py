@@ -457,12 +457,8 @@ class JobQuerySet(WorkerQuerySetMethods):
         reason. A job with a pending cancel request is cancelled instead, and listed
         separately. Available only on a queryset.
         """
-        for pk in claims or ():
-            # Keys that come from JSON or a form are strings. They would match no job
-            # id, which would silently disable the `claims` check.
-            check_integer(
-                "A job id in claims", pk, maximum=models.BigIntegerField.MAX_BIGINT
-            )
+        # Keys that come from JSON or a form are strings, which would match no job id.
+        claims = {int(pk): count for pk, count in (claims or {}).items()}
         selection = self._select_jobs()
         rows, result = selection.rows, lease.force_release(selection, claims)
         log_job_changes(rows.db, released=result.released, cancelled=result.cancelled)

@@ -205,9 +205,9 @@ class TaskOptions:
             self._set_option(option, (value,) if is_single else tuple(value))
         for name in (self.name, *self.aliases):
             check_storable_string("task name", name, MAX_TASK_NAME_LENGTH)
-        check_boolean("atomic", self.atomic)
-        check_boolean("takes_context", self.takes_context)
-        check_boolean("manual", self.manual)
+        for option in ("atomic", "takes_context", "manual"):
+            check_boolean(option, getattr(self, option))
+            self._set_option(option, bool(getattr(self, option)))
         check_queue_name(self.queue)
         check_priority(self.priority)
         self._check_run_options()

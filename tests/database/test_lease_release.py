@@ -268,3 +268,9 @@ def test_locked_rows_are_skipped():
         released = Job.objects.release(jobs[0].token)
     assert released == {job.id for job in jobs} - {jobs[2].id}
     assert row(jobs[2])["status"] == Status.RUNNING
+
+
+def test_force_release_accepts_ids_from_json():
+    seen, restarted = JobFactory.create_batch(2, running=True, claims=2)
+    result = Job.objects.all().force_release({str(seen.pk): 2, str(restarted.pk): 1})
+    assert (result.released, result.claimed_since) == ({seen.pk}, {restarted.pk})

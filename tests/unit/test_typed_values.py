@@ -26,6 +26,7 @@ from django_leasequeue.states import FINAL
 from django_leasequeue.tasks.job_spec import prepare_job
 from django_leasequeue.views import HealthView, MetricsView
 from tests import tasks
+from tests.support.job_rows import temporary_task
 
 seeded = settings(derandomize=True, database=None, max_examples=30)
 NUMERIC_TEXT = st.text("0123456789.,:-+_ eT٣", max_size=8)
@@ -45,8 +46,8 @@ FUNCTIONS_BY_FLAG = {
 
 
 @pytest.mark.parametrize("name", FUNCTIONS_BY_FLAG)
-def test_string_is_rejected_as_a_flag(name):
-    for text in ("False", "0", ""):
+def test_negative_string_is_rejected_as_a_flag(name):
+    for text in ("False", "0", "no"):
         with pytest.raises(TypeError, match=f"{name} must be True or False"):
             FUNCTIONS_BY_FLAG[name](**{name: text})
 
@@ -54,6 +55,9 @@ def test_string_is_rejected_as_a_flag(name):
 def test_unambiguous_non_bool_flags_are_accepted():
     dedup = Dedup("a", replace=1, rerun=0, extend=None)
     assert dedup.replace and not dedup.rerun and not dedup.extend
+    assert Dedup("a", replace="True", rerun="") == Dedup("a", replace=True)
+    with temporary_task(lambda: None, atomic="1", takes_context="") as created:
+        assert (created.options.atomic, created.options.takes_context) == (True, False)
 
 
 def test_limits_take_one_queue_and_timedeltas():
@@ -72,7 +76,6 @@ def test_limits_take_one_queue_and_timedeltas():
         (lambda: Limits(max_failures=-1), "max_failures must be at least 0"),
         (lambda: Limits(queues="a,b"), "can't be 'a,b'"),
         (lambda: task(redact="a, b")(lambda **kwargs: None), r"\['a', 'b'\]"),
-        (lambda: Job.objects.all().force_release({"41": 1}), "must be an int"),
         (lambda: testing.assert_dispatched(tasks.add, "12"), r"such as \['12'\]"),
         (lambda: testing.assert_dispatched(tasks.add, times="1"), "must be an int"),
         (lambda: testing.simulate_crash(times="1"), "must be an int"),
