@@ -316,7 +316,7 @@ SETTINGS: dict[str, Setting] = {
     #
     # The minimum is low so that tests can let leases expire. Below one second, a busy
     # machine would lose leases even with timely renewals, and jobs would run twice.
-    "LEASE": DurationSetting(300.0, minimum=1.0),
+    "LEASE": DurationSetting(300.0, minimum=0.01),
     # A worker stops updating a job this long before its lease expires. The default, a
     # tenth of the default lease, gives the last write time to arrive and commit. It
     # also exceeds any expected clock skew between the nodes of a database cluster.

@@ -14,10 +14,10 @@ from types import ModuleType
 from typing import Any
 
 from django.apps import apps
-from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
 from django_leasequeue import user_code
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import RetentionRules
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
@@ -40,12 +40,12 @@ def register(options: TaskOptions) -> None:
 
     Raises ValueError if another function already uses one of the names. The same
     function may be registered again, for example after its module is reloaded, which
-    replaces its options.
+    replaces its options. So does a second `def` of the function, with a warning.
     """
     for name in (options.name, *options.aliases):
         existing = _tasks_by_name.get(name)
         if existing is not None and _are_different_functions(existing, options):
-            raise ValueError(
+            message = (
                 f"Two tasks have the name {name!r}: {_describe_conflict(existing, options)}. "
                 + (
                     "Give one of them another name=."
@@ -53,11 +53,16 @@ def register(options: TaskOptions) -> None:
                     else "Rename one of them."
                 )
             )
+            if not _is_redefinition(existing, options):
+                raise ValueError(message)
+            warn_at_caller(f"{message} Until then, the last one runs all jobs.")
     schedule_names = {schedule.name for schedule in options.schedule}
     for other_task in _tasks_by_name.values() if schedule_names else ():
         for schedule in other_task.schedule:
-            if schedule.name in schedule_names and _are_different_functions(
-                other_task, options
+            if (
+                schedule.name in schedule_names
+                and _are_different_functions(other_task, options)
+                and not _is_redefinition(other_task, options)
             ):
                 raise ValueError(
                     f"Two tasks declare a schedule named {schedule.name!r}: "
@@ -86,6 +91,21 @@ def _are_different_functions(existing: TaskOptions, options: TaskOptions) -> boo
     return (
         old_site.import_identity is not None
         and old_site.import_identity is new_site.import_identity
+    )
+
+
+def _is_redefinition(existing: TaskOptions, options: TaskOptions) -> bool:
+    """Return whether a second `def` in a module has replaced the function of a task."""
+    path = _get_function_path(options)
+    old_code, new_code = (
+        getattr(inspect.unwrap(task.func), "__code__", None)
+        for task in (existing, options)
+    )
+    # Lambdas, closures and wrappers of one function share a path, and all stay in use.
+    return (
+        path == _get_function_path(existing)
+        and "<" not in path
+        and old_code is not new_code
     )
 
 
@@ -234,17 +254,8 @@ def get_declared_schedules() -> dict[str, tuple[TaskOptions, Recurrence]]:
 
 
 def load_tasks() -> list[str]:
-    """Import all task modules for a worker, and return the task names.
-
-    Raises ImproperlyConfigured if there are no tasks. Import errors propagate.
-    """
+    """Import all task modules for a worker, and return the task names."""
     autodiscover()
-    if not _tasks_by_name:
-        raise ImproperlyConfigured(
-            "No tasks were found. Workers look for functions with @task in the 'tasks' module "
-            "of each app in INSTALLED_APPS, and in the modules that LEASEQUEUE['TASK_MODULES'] "
-            "lists."
-        )
     return get_task_names()
 
 

@@ -223,14 +223,14 @@ def test_draining_only_unknown_queues_is_an_error(capsys, settings):
 
 @every_database
 @pytest.mark.parametrize("skip_checks", [False, True])
-def test_worker_without_tasks_is_an_error(monkeypatch, skip_checks):
+def test_worker_without_tasks_starts_with_a_warning(monkeypatch, caplog, skip_checks):
     monkeypatch.setattr(registry, "autodiscover", lambda: None)
     with (
         mock.patch.dict(registry._tasks_by_name, clear=True),
         mock.patch.object(runjobs.Command, "check"),
-        pytest.raises(CommandError, match="No tasks were found"),
     ):
         call_command("runjobs", "--in-process", "--drain", skip_checks=skip_checks)
+    assert "No tasks were found" in caplog.text
 
 
 @every_database

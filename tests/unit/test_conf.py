@@ -205,8 +205,8 @@ def test_e004_duration_out_of_range(settings, key, value):
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
-        ({"LEASE": 1, "SAFETY_BUFFER": 0.3}, []),
-        ({"LEASE": 0.9, "SAFETY_BUFFER": 0.3}, ["E004"]),
+        ({"LEASE": 0.5, "SAFETY_BUFFER": 0.1}, []),
+        ({"LEASE": 0, "SAFETY_BUFFER": 0}, ["E004"]),
         ({"LEASE": 90, "SAFETY_BUFFER": 30}, []),
         ({"LEASE": 89, "SAFETY_BUFFER": 30}, ["E005"]),
         ({"LEASE": 60}, ["E005"]),

@@ -132,7 +132,7 @@ def module(tmp_path, monkeypatch):
         ("@task\n@timed\ndef charge(): ...\n", "@task\n@timed\ndef mail(): ...\n"),
         ("charge = task(make('a'))\n", "mail = task(make('b'))\n"),
         ("charge = task(lambda: 1)\n", "mail = task(lambda: 2)\n"),
-        ("@task\ndef _(order): ...\n", "@task\ndef _(mail): ...\n"),
+        ("from functools import cache\ntask(make)\n", "task(cache(make))\n"),
         ("@task(name='a')\n@timed\ndef a(): ...\n", "task(name='a')(make(1))\n"),
     ],
 )
@@ -143,6 +143,16 @@ def test_different_functions_with_the_same_name_are_rejected(module, one, other)
         ValueError, match=r"^Two tasks have the name .* in lines \d+ and"
     ):
         importlib.import_module("wrapped")
+
+
+def test_second_def_replaces_a_task_with_a_warning(module):
+    source = "@task(schedule=every(60))\ndef mail(): return {}\n"
+    module(
+        "from django_leasequeue import every\n" + source.format(1) + source.format(2)
+    )
+    with pytest.warns(RuntimeWarning, match="defined twice.* the last one runs"):
+        importlib.import_module("wrapped")
+    assert registry.get("wrapped.mail").func() == 2
 
 
 def test_same_function_name_in_two_modules_is_rejected(module, tmp_path):
