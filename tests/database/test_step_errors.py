@@ -5,7 +5,9 @@ import contextlib
 import json
 import smtplib
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from http import HTTPStatus
 from types import SimpleNamespace
 
@@ -400,3 +402,69 @@ def test_step_that_the_task_has_cancelled_waits_for_its_cancellation(
 
     finish(ship)
     assert len(calls) == (1 if cancels_again else 2)
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+def test_pydantic_error_is_replayed(as_json):
+    pydantic = pytest.importorskip("pydantic")
+    custom_error = pytest.importorskip("pydantic_core").PydanticCustomError
+    calls, seen = [], []
+
+    class Order(pydantic.BaseModel):
+        id: int
+        total: pydantic.PositiveInt
+        lines: list[int]
+        email: str
+        city: str
+
+        @pydantic.field_validator("email", "city")
+        def reject(cls, value):
+            calls.append(value)
+            if value == "Atlantis":
+                raise ValueError("sunk")
+            raise custom_error("value_error", "no {sign}", {"sign": "@"})
+
+    def load(context):
+        data = {"total": 0, "lines": 1, "email": "ann", "city": "Atlantis"}
+        try:
+            if as_json:
+                context.step("parse", Order.model_validate_json, json.dumps(data))
+            context.step("parse", Order.model_validate, data)
+        except pydantic.ValidationError as error:
+            seen.append((str(error), error.json()))
+            context.step("report", int)
+        context.sleep("term", 60)
+
+    finish(load)
+    assert seen == [seen[0]] * 2
+    assert calls == ["ann", "Atlantis"]
+
+
+def test_botocore_error_matches_the_class_of_a_new_client(monkeypatch):
+    calls = []
+
+    class BaseClient:
+        @cached_property
+        def exceptions(self):
+            kind = type(
+                "NoSuchKey", (Exception,), {"__module__": "botocore.errorfactory"}
+            )
+            return SimpleNamespace(NoSuchKey=kind)
+
+        def get_object(self):
+            calls.append("get")
+            raise self.exceptions.NoSuchKey
+
+    def download(context):
+        client = type("S3", (BaseClient,), {})()
+        try:
+            context.step("get", client.get_object)
+        except client.exceptions.NoSuchKey:
+            context.step("create", calls.append, "create")
+        context.sleep("term", 60)
+
+    monkeypatch.setitem(
+        sys.modules, "botocore.client", SimpleNamespace(BaseClient=BaseClient)
+    )
+    finish(download)
+    assert calls == ["get", "create"]

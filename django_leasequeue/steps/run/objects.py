@@ -21,6 +21,7 @@ from django.utils.functional import Promise
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.managers import Dispatch
+from django_leasequeue.steps.run import library_errors
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.tracebacks import safe_str
 
@@ -86,7 +87,15 @@ class Describer:
                 return ["parent", errors.index(id(value))]
             classes = [_get_path(base) for base in kind.__mro__]
             state = {name: describe(part) for name, part in _get_state(value).items()}
-            return ["exception", classes, safe_str(value)[:MAX_MESSAGE_LENGTH], state]
+            general = [
+                "exception",
+                classes,
+                safe_str(value)[:MAX_MESSAGE_LENGTH],
+                state,
+            ]
+            if classes[0] == library_errors.PYDANTIC_ERROR:
+                return ["pydantic", value.title, self.describe(value.errors()), general]
+            return general
         if kind is Dispatch:
             columns = {name: getattr(value.job, name) for name in _JOB_COLUMNS}
             columns["status"] = str(columns["status"])
@@ -204,7 +213,19 @@ def rebuild(
             return errors[index]
         case ["headers", ["json", headers]]:
             return CaseInsensitiveMapping(headers)
+        case ["pydantic", title, lines, general]:
+            with contextlib.suppress(Exception):
+                # Try first without `on_missing`, since the task may not need the class.
+                library_errors.build_pydantic_error(
+                    title, rebuild(lines, raise_attribute_error)
+                )
+                return library_errors.build_pydantic_error(
+                    title, rebuild(lines, on_missing)
+                )
+            return build(general)
         case ["exception", paths, message, state]:
+            if paths[0].startswith("botocore."):
+                library_errors.load_botocore_errors()
             loaded = _get_loaded_classes(BaseException)
             for path in paths:
                 with contextlib.suppress(Exception):

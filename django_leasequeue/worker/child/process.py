@@ -121,6 +121,7 @@ def _run_worker(
 ) -> None:
     """Load the tasks and run the worker loop. Exit the process if user code outlasts the loop."""
     from django_leasequeue.conf import conf
+    from django_leasequeue.steps.run.library_errors import load_botocore_errors
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import WorkerLoop
     from django_leasequeue.worker.child.main_thread import MainThreadPool
@@ -137,6 +138,7 @@ def _run_worker(
     # Exclude the objects created during startup from garbage collection. They are
     # permanent, and scanning them would delay jobs by tens of milliseconds each time.
     gc.collect()
+    load_botocore_errors()  # Frozen clients can't be found later.
     gc.freeze()
     bootstrap.restore_gc_thresholds()
     held_runs, control = HeldRuns(), PipeReceiver(bootstrap.control)
