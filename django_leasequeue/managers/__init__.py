@@ -67,7 +67,7 @@ from django_leasequeue.tasks.keywords import (
     unexpected_option_error,
 )
 from django_leasequeue.tasks.series import prepare_batch
-from django_leasequeue.validation import check_boolean, check_integer
+from django_leasequeue.validation import check_boolean
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.after import resolve_batch_dependencies
 from django_leasequeue.workflows.resume_plan import ResumePlan, Workflow

@@ -271,6 +271,6 @@ def test_locked_rows_are_skipped():
 
 
 def test_force_release_accepts_ids_from_json():
-    seen, restarted = JobFactory.create_batch(2, running=True, claims=2)
+    seen, restarted = JobFactory.create_batch(2, leased=True, claims=2)
     result = Job.objects.all().force_release({str(seen.pk): 2, str(restarted.pk): 1})
     assert (result.released, result.claimed_since) == ({seen.pk}, {restarted.pk})

@@ -146,7 +146,7 @@ def test_different_functions_with_the_same_name_are_rejected(module, one, other)
 
 
 def test_second_def_replaces_a_task_with_a_warning(module):
-    source = "@task(schedule=every(60))\ndef mail(): return {}\n"
+    source = "@task(schedule=every(minutes=1))\ndef mail(): return {}\n"
     module(
         "from django_leasequeue import every\n" + source.format(1) + source.format(2)
     )
