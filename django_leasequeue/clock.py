@@ -64,9 +64,8 @@ def to_seconds(value: Duration, *, label: str, minimum: float = 0) -> float:
 
 def remaining_to_seconds(value: Duration, *, label: str) -> float:
     """Convert a duration such as `deadline - now` to seconds, or to 0 if it is negative."""
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
-    is_past = isinstance(value, int | float) and -math.inf < value < 0
+    seconds: object = value.total_seconds() if isinstance(value, timedelta) else value
+    is_past = isinstance(seconds, int | float) and -math.inf < seconds < 0
     return 0.0 if is_past else to_seconds(value, label=label)
 
 
