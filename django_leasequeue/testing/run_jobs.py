@@ -10,16 +10,15 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 from django.db import router
 from django.db.models import QuerySet
-from django.utils import timezone, translation
 
 from django_leasequeue import routing
 from django_leasequeue.clock import Duration, now, to_seconds
@@ -45,6 +44,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
 from django_leasequeue.testing.context import InlineContext
+from django_leasequeue.testing.isolation import call_in_isolated_context
 from django_leasequeue.testing.transactions import (
     repair_broken_transactions,
     simulate_commit,
@@ -53,12 +53,7 @@ from django_leasequeue.validation import check_boolean
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import run_callbacks
-from django_leasequeue.worker.run.connection_threads import (
-    share_cache_and_backend_clients,
-)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 # The worker name that is stored on the jobs that a test runs.
 WORKER_NAME = "test"
 #: The outcome label of a simulated crash, in addition to the labels in worker.log.
@@ -98,7 +93,8 @@ def run_jobs(
     Jobs run in this thread, and in the current transaction if there is one, as in a
     TestCase. Otherwise they behave as in a worker. The same SQL is used, and arguments
     and results go through JSON. Each run starts with the default language and time
-    zone, and any context variables that it sets are discarded afterwards.
+    zone, and with the project's context variables unset. Any context variables that it
+    sets are discarded afterwards.
 
     - `through`: advance the clock by this much (seconds or a timedelta), running
       retries, delayed jobs and sleeping jobs as they become due. See also moving_clock().
@@ -320,24 +316,6 @@ class InlineWorker:
             return self._jobs.settle([(job, outcome)], with_writes=True)[0]
 
         return settle
-
-
-def call_in_isolated_context(
-    call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
-) -> T:
-    """Call a function in a copy of the test's context, with the default language and time zone.
-
-    This matches a worker's thread. Context variables that the call sets are discarded
-    afterwards.
-    """
-
-    def call_with_default_locale() -> T:
-        translation.deactivate()
-        timezone.deactivate()
-        return call(*args, **kwargs)
-
-    share_cache_and_backend_clients()
-    return copy_context().run(call_with_default_locale)
 
 
 def _raise_job_failure(job: Job) -> None:

@@ -1,8 +1,11 @@
 """Tests that context state set by a run, such as the language, ends with the run."""
 
-from contextvars import ContextVar
+import threading
+from contextvars import ContextVar, copy_context
 
 import pytest
+from asgiref.local import Local
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import caches
 from django.urls import get_urlconf, set_urlconf
 from django.utils import timezone, translation
@@ -131,5 +134,42 @@ def test_run_jobs_isolates_context_from_test():
         before = read_context()
         run_jobs()
         assert read_context() == before
-    assert seen == [(*DEFAULT_CONTEXT[:3], "by the test")] * 2
+    assert seen == [DEFAULT_CONTEXT] * 2
     CUSTOM_VAR.set(None)
+
+
+class Tenant:
+    current = Local()
+
+
+@pytest.mark.parametrize("immediate", [False, "eager"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_jobs_get_the_variables_of_libraries_but_not_of_the_project(
+    immediate, is_async, settings
+):
+    settings.LEASEQUEUE = {
+        **getattr(settings, "LEASEQUEUE", {}),
+        "IMMEDIATE": immediate,
+    }
+    library_variable, seen = ContextVar("library"), []
+
+    def work():
+        tenant = getattr(Tenant.current, "name", None)
+        seen.append(
+            (read_context(), tenant, library_variable.get(), threading.get_ident())
+        )
+
+    async def work_async():
+        await sync_to_async(work)()
+
+    async def dispatch_and_run():
+        read_and_modify_context()
+        Tenant.current.name = "teashop"
+        library_variable.set("a mock")
+        await task.adispatch()
+        await sync_to_async(run_jobs)()
+        assert Tenant.current.name == "teashop"
+
+    with temporary_task(work_async if is_async else work) as task:
+        copy_context().run(async_to_sync(dispatch_and_run))
+    assert seen == [(DEFAULT_CONTEXT, None, "a mock", threading.get_ident())]

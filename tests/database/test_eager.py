@@ -129,7 +129,9 @@ def test_database_error_leaves_the_transaction_usable(task, block):
         Effect.objects.create(name="before")
         with pytest.raises(IntegrityError):
             task.dispatch("broken")
-    assert (Effect.objects.get().name, statuses()) == ("before", ["failed"])
+    kept = {"before"} if task.options.atomic else {"before", "broken"}
+    assert {effect.name for effect in Effect.objects.all()} == kept
+    assert statuses() == ["failed"]
 
 
 # --- Nothing waits

@@ -97,7 +97,7 @@ def test_task_cannot_break_caller_connection(settings, outer):
         Effect.objects.create(name="after")
     # The task runs outside a transaction, so nothing is rolled back and on_commit()
     # calls its callback immediately.
-    assert CALLS == ["closed", "broken", "at the commit of what is undone"]
+    assert CALLS == ["closed", "broken", "on commit"]
     assert connection.connection is own
     assert connection.is_usable() and not connection.in_atomic_block
     assert statuses() == ["succeeded", "failed"]

@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 from django.core import mail
 from django.db import IntegrityError, connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue import Dedup, every, task
 from django_leasequeue.exceptions import JobFailed
@@ -87,7 +88,8 @@ def test_callers_transaction_is_left_intact(mess):
         mess.dispatch("broken")
         tasks.note.dispatch("after it")
         assert outcome_labels(run_jobs(raises=False)) == ["failed", "succeeded"]
-        assert tasks.CALLS == ["broken", "after it"]
+        hooks = ["on commit"] if mess is tasks.break_transaction else []
+        assert ["broken", *hooks, "after it"] == tasks.CALLS
         assert (
             connection.connection is driver_connection and not connection.needs_rollback
         )
@@ -112,10 +114,11 @@ def test_callback_is_isolated_and_its_on_commit_hooks_run():
         return outcome_labels(run_jobs())
 
     assert run(end_badly) == ["succeeded"]
-    assert tasks.CALLS == ["of the callback"]
-    assert not Effect.objects.exists()
+    assert tasks.CALLS == ["of the callback", "at its commit", "on commit"]
+    assert Effect.objects.count() == 1
+    tasks.CALLS.clear()
     assert run(end_well) == ["succeeded"] * 2
-    assert tasks.CALLS == ["of the callback", "at its commit"]
+    assert tasks.CALLS == ["at its commit"]
 
 
 def suppress_integrity_error():
@@ -132,7 +135,58 @@ def test_database_error_in_on_commit_hook_is_isolated():
     for options in ({}, {"atomic": True, "timeout": 60}):
         register_task(at_its_commit, on_success=at_its_commit, **options).dispatch()
         assert outcome_labels(run_jobs()) == ["succeeded"]
+    assert Effect.objects.count() == 4
+
+
+@pytest.mark.parametrize("immediate", [False, "eager"])
+def test_failed_statement_leaves_the_other_writes(immediate, settings):
+    settings.LEASEQUEUE = {**tasks.SETTINGS, "IMMEDIATE": immediate}
+
+    def work(context):
+        suppress_integrity_error()
+        with contextlib.suppress(ValueError):
+            Effect.objects.create(pid="not a number")
+        context.step("twice", suppress_integrity_error)
+        tasks.note.dispatch("dispatched")
+        with contextlib.suppress(IntegrityError), transaction.atomic():
+            Effect.objects.create(pk=Effect.objects.create(name="undone").pk)
+        with transaction.atomic():
+            suppress_integrity_error()
+            with pytest.raises(transaction.TransactionManagementError):
+                Effect.objects.count()
+        with CaptureQueriesContext(connection) as queries:
+            assert len(list(Effect.objects.iterator())) == 2
+        assert len(queries) == 1
+        suppress_integrity_error()
+
+    register_task(work, takes_context=True).dispatch()
+    run_jobs()
+    assert [effect.name for effect in Effect.objects.all()] == ["of a hook"] * 3
+    assert tasks.CALLS == ["dispatched"]
+
+
+def test_warning_if_writes_have_to_be_undone():
+    def work():
+        Effect.objects.create(name="earlier")
+        with transaction.atomic(savepoint=False):
+            suppress_integrity_error()
+
+    register_task(work).dispatch()
+    with pytest.warns(RuntimeWarning, match="TransactionTestCase"):
+        run_jobs()
     assert not Effect.objects.exists()
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_on_commit_hooks_may_alternate_between_databases():
+    def hop(*aliases):
+        tasks.CALLS.append(len(aliases))
+        if aliases:
+            transaction.on_commit(lambda: hop(*aliases[1:]), using=aliases[0])
+
+    register_task(hop).dispatch("default", "other", "default")
+    run_jobs()
+    assert tasks.CALLS == [3, 2, 1, 0]
 
 
 @pytest.mark.parametrize("options", [{}, {"atomic": True, "timeout": 60}])
@@ -149,7 +203,10 @@ def test_database_error_in_job_started_receiver_is_isolated(options):
         assert outcome_labels(run_jobs()) == ["succeeded"]
     finally:
         job_started.disconnect(receive)
-    assert [effect.name for effect in Effect.objects.all()] == ["of the task"]
+    assert {effect.name for effect in Effect.objects.all()} == {
+        "of a hook",
+        "of the task",
+    }
 
 
 def test_on_commit_hook_of_task_runs_once_inside_capture_jobs():
@@ -170,7 +227,7 @@ def test_an_atomic_task_may_break_the_transaction_of_another_database():
 
     register_task(write_elsewhere, atomic=True, timeout=60).dispatch()
     assert outcome_labels(run_jobs(raises=False)) == ["failed"]
-    assert not Effect.objects.using("other").exists()
+    assert Effect.objects.using("other").count() == 1
 
 
 @pytest.mark.django_db(databases=["default", "other"])

@@ -51,7 +51,7 @@ def fail(label):
 def break_transaction(label):
     """Fail with an IntegrityError, which breaks the enclosing transaction."""
     CALLS.append(label)
-    transaction.on_commit(lambda: CALLS.append("at the commit of what is undone"))
+    transaction.on_commit(lambda: CALLS.append("on commit"))
     first = Effect.objects.create(name=label)
     Effect.objects.create(pk=first.pk, name=label)
 
