@@ -5,6 +5,8 @@ hide_job_data() is applied to a job before any part of the job is rendered.
 
 from typing import Any
 
+from django.utils.html import escape
+
 from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.jobs import events
 from django_leasequeue.models import Job, Schedule
@@ -44,7 +46,9 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     """
     job.user_can_view_data = can_view_data
     if can_view_data:
-        job.redaction = registry.get_redaction(job.task)
+        job.redaction = registry.get_redaction(
+            registry.find(job.task), job.args, job.kwargs
+        )
         if job.redaction is not None:
             _set_attributes(
                 job,
@@ -87,7 +91,9 @@ def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
         )
         return
     argument_fields = ("args", "kwargs")
-    redaction = registry.get_redaction(schedule.task)
+    task = registry.find(schedule.task)
+    redaction = registry.get_redaction(task, schedule.args, schedule.kwargs)
+    _set_attributes(schedule, {"redaction": redaction})
     if redaction is not None:
         _set_attributes(
             schedule,
@@ -95,6 +101,15 @@ def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
                 {name: getattr(schedule, name) for name in argument_fields}
             ),
         )
+
+
+def explain_hidden_values(row: Job | Schedule, fieldset: Any) -> Any:
+    """Return the fieldset, with the reason as its description if all values are hidden."""
+    redaction = getattr(row, "redaction", None)
+    if redaction is None or redaction.reason is None:
+        return fieldset
+    title, options = fieldset
+    return title, {**options, "description": escape(redaction.reason)}
 
 
 def get_named_arguments(job: Job) -> dict[str, Any] | None:

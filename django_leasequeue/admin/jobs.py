@@ -312,7 +312,8 @@ class JobAdmin(
             optional["steps"] = ()
         if not job_page.get_current_long_steps(obj):
             optional["long_steps"] = ()
-        return list(display.omit_empty_fields(obj, fieldsets, optional))
+        first, *others = display.omit_empty_fields(obj, fieldsets, optional)
+        return [hidden_data.explain_hidden_values(obj, first), *others]
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Job], search_term: str

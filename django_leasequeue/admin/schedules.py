@@ -239,7 +239,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             optional = {name: (name,) for name in _OPTIONAL_CONFIG_COLUMNS}
             config_fieldsets = display.omit_empty_fields(obj, self.fixed, optional)
         first, *rules = config_fieldsets
-        return (first, state, *rules, *others)
+        return (hidden_data.explain_hidden_values(obj, first), state, *rules, *others)
 
     def get_readonly_fields(
         self, request: HttpRequest, obj: Schedule | None = None

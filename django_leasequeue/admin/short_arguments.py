@@ -31,16 +31,16 @@ def load_short_arguments(ids: Collection[int], using: str) -> dict[int, str]:
     ]
     rows = Job._base_manager.using(using).filter(pk__in=ids).order_by()
     # Look each task up once, since a lookup of an unknown task imports the task modules.
-    get_signature = cache(registry.get_signature)
-    get_redaction = cache(registry.get_redaction)
+    find_task = cache(registry.find)
     summaries = {}
-    for pk, task, *texts in rows.values_list("pk", "task", *prefixes):
+    for pk, name, *texts in rows.values_list("pk", "task", *prefixes):
+        task = find_task(name)
+        signature = task.signature if task else None
+        redaction = registry.get_redaction(task, *map(decode_json_column, texts))
         arguments = [
             argument
             for column, text in zip(_COLUMNS, texts, strict=True)
-            for argument in _format_arguments(
-                column, text, get_signature(task), get_redaction(task)
-            )
+            for argument in _format_arguments(column, text, signature, redaction)
         ]
         summaries[pk] = _truncate(", ".join(arguments), MAX_SUMMARY_LENGTH)
     return summaries

@@ -639,8 +639,11 @@ def _get_previous_column_values(
     if "run_at" in previous:
         previous["run_at"] = get_due_time(job).isoformat()
     data = {name: previous[name] for name in _ARGUMENT_COLUMNS if name in previous}
-    redaction = registry.get_redaction(job.task) if data else None
-    if redaction is not None:
+    if data and (
+        redaction := registry.get_redaction(
+            registry.find(job.task), job.args, job.kwargs
+        )
+    ):
         data = redaction.redact_columns(data)
     if len(typed_json.dumps(data)) > MAX_RECORDED_ARGUMENTS_LENGTH:
         data = dict.fromkeys(data, "…")

@@ -17,6 +17,7 @@ from django_leasequeue import clock, db, typed_json
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.shares.due_times import get_due_time
 from django_leasequeue.states import Status
+from django_leasequeue.tasks.redaction import Secrets
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.run.log_capture import LogBuffer
@@ -110,6 +111,8 @@ class ClaimedJob:
     event_loop: AbstractEventLoop | None = None
     # The run's latest log records, while it is running with the LOG_RECORDS setting.
     log_buffer: LogBuffer | None = field(default=None, repr=False)
+    # The hidden values that the run has received so far. See worker/error_redaction.py.
+    secrets: Secrets = field(default_factory=Secrets, repr=False)
 
     @classmethod
     def from_row(

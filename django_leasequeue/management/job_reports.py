@@ -342,11 +342,13 @@ def show_job(context: CommandContext) -> str | None:
     }
     columns["run_at"] = job.due_at
     steps = _fetch_steps(job)
-    redaction = registry.get_redaction(job.task)
+    redaction = registry.get_redaction(registry.find(job.task), job.args, job.kwargs)
     if redaction is not None:
         columns = redaction.redact_columns(columns)
         for step in steps:
             step.result = redaction.redact_result(step.result)
+        if redaction.reason:
+            columns["hidden_because"] = str(redaction.reason)
     events = history.build_timeline(
         cast("history.JobWithReadTime", job),
         history.load_recent_steps(job),
@@ -375,6 +377,9 @@ def show_job(context: CommandContext) -> str | None:
         and (field.name == "status" or columns[field.name] != field.get_default())
         and columns[field.name] is not None
     )
+    if "hidden_because" in columns:
+        context.stdout.write_blank_line()
+        context.stdout.write_text(columns["hidden_because"])
     if any(links.values()):
         context.stdout.write_blank_line()
         context.stdout.write_name_value_pairs(

@@ -21,6 +21,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.annotations import Choice, TaskAnnotations
 from django_leasequeue.tasks.arguments import dump_typed_arguments
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.redaction import Secrets
 from django_leasequeue.tasks.tracebacks import safe_str
 
 if TYPE_CHECKING:
@@ -154,8 +155,10 @@ class ManualTask:
             if parameter.default is not parameter.empty
         }
         rebuilt = self.annotations.rebuild_arguments(args, kwargs)
-        message = redaction.get_message_redactor(args, kwargs, rebuilt)(message)
-        return redaction.get_message_redactor([], defaults)(message)
+        secrets = Secrets()
+        redaction.add_arguments(secrets, args, kwargs, rebuilt)
+        redaction.add_arguments(secrets, [], defaults)
+        return secrets.remove_from(message)
 
 
 def list_values(choice: Choice) -> list[Any]:

@@ -5,13 +5,19 @@ the job is displayed. Error messages may quote an argument, so hidden values are
 from errors before they are stored.
 """
 
+import html
 import inspect
 import json
+from base64 import b64encode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, time
 from enum import Enum
 from typing import Any
+from urllib.parse import quote
 from uuid import UUID
+
+from django.utils.functional import Promise
+from django.utils.translation import gettext_lazy
 
 from django_leasequeue import typed_json, user_code
 from django_leasequeue.fields import decode_json_column
@@ -24,6 +30,9 @@ REDACT_RESULT_KEY = "return"
 # The minimum length of a sensitive value that is removed from error messages. Shorter
 # values would match unrelated text.
 MIN_SECRET_LENGTH = 4
+# The characters that libraries leave unencoded in a form value, a path, a query string
+# and a whole URL.
+_SAFE_URL_CHARACTERS = ("", "/", "/?:@!$'()*,", "/?:@!$'()*,;=&+#%[]")
 
 # The `redact` option: parameter names, or a function that takes a name and a value and
 # returns the value to display.
@@ -87,13 +96,49 @@ def _invalid_redact_message(task: str, value: Any) -> str:
     )
 
 
+class Secrets:
+    """The strings to remove from a job's messages. Any thread may use this object."""
+
+    def __init__(self) -> None:
+        self._by_length: dict[int, set[str]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._by_length)
+
+    def add(self, value: Any, shown: Any) -> None:
+        """Add the parts of a value that `shown`, its redacted form, leaves out."""
+        # Don't compare with !=, which raises for Decimal("sNaN").
+        if shown is not value:
+            for text in set(_iter_string_forms(value)) - set(_iter_string_forms(shown)):
+                self._by_length.setdefault(len(text), set()).add(text)
+
+    def remove_from(self, text: str) -> str:
+        """Return the text with each secret replaced by the placeholder."""
+        # Replace the longest strings first, since they may contain shorter ones.
+        for length in sorted(self._by_length, reverse=True):
+            secrets, starts = self._by_length[length], range(len(text) - length + 1)
+            # A job with thousands of steps must not search each log line for every result.
+            if len(secrets) > len(starts):
+                secrets = secrets & {text[start : start + length] for start in starts}
+            for secret in sorted(secrets):
+                text = text.replace(secret, REDACTED_PLACEHOLDER)
+        return text
+
+
 class Redaction:
-    """Applies a task's `redact` option to job data. If `redact` is None, everything is hidden."""
+    """Applies a task's `redact` option to job data.
+
+    If `redact` is None, everything is hidden, and `reason` tells the operator why.
+    """
 
     def __init__(
-        self, redact: RedactOption | None, signature: inspect.Signature | None = None
+        self,
+        redact: RedactOption | None,
+        signature: inspect.Signature | None = None,
+        reason: Promise | None = None,
     ) -> None:
-        self._redact_option = redact
+        self._redact_option, self._signature, self.reason = redact, signature, reason
+        self._argument_secrets = Secrets()
         parameters = list(signature.parameters.values()) if signature else []
         self._positional_parameter_names = (
             user_code.get_positional_parameter_names(signature) if signature else []
@@ -101,6 +146,19 @@ class Redaction:
         self._parameter_names_by_kind = {
             parameter.kind: parameter.name for parameter in parameters
         }
+
+    def for_arguments(self, args: Any, kwargs: Any) -> "Redaction":
+        """Return the redaction for a job or a schedule with these stored arguments."""
+        if self._signature is None:
+            return self
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError:
+            # A secret may have another name or position than it has in today's code.
+            return _REDACT_OUTDATED
+        redaction = Redaction(self._redact_option, self._signature)
+        self.add_arguments(redaction._argument_secrets, args, kwargs)
+        return redaction
 
     def redact_columns(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of a job's column values with the arguments and result redacted."""
@@ -122,21 +180,29 @@ class Redaction:
         return not is_list_of_names or self._is_sensitive_parameter(name)
 
     def redact_result(self, value: Any) -> Any:
-        """Return the redacted result of a job or a step."""
-        return None if value is None else self._redact_value(REDACT_RESULT_KEY, value)
+        """Return the redacted result of a job or a step.
+
+        After for_arguments(), a result that quotes a hidden argument is hidden too.
+        """
+        if value is None:
+            return None
+        shown = self._redact_value(REDACT_RESULT_KEY, value)
+        if self._argument_secrets:
+            text = repr(shown)
+            if self._argument_secrets.remove_from(text) != text:
+                return REDACTED_PLACEHOLDER
+        return shown
 
     def redact_result_json(self, result_json: str, is_complete: bool) -> str:
         """Redact a result that is given as a JSON string, which may have been truncated.
 
-        If `redact` is a function, it needs the complete value, so a truncated result is
-        hidden entirely.
+        A truncated result is hidden entirely if a `redact` function needs the complete
+        value, or if the text could end in the middle of a hidden argument.
         """
-        if isinstance(self._redact_option, tuple):
-            return (
-                REDACTED_PLACEHOLDER
-                if REDACT_RESULT_KEY in self._redact_option
-                else result_json
-            )
+        if self.always_hides(REDACT_RESULT_KEY):
+            return REDACTED_PLACEHOLDER
+        if not self.may_hide(REDACT_RESULT_KEY) and not self._argument_secrets:
+            return result_json
         redacted = (
             self.redact_result(decode_json_column(result_json))
             if is_complete
@@ -148,36 +214,25 @@ class Redaction:
             else typed_json.dumps(redacted)
         )
 
-    def get_message_redactor(
-        self, args: Any, kwargs: Any, rebuilt: tuple[Any, Any] | None = None
-    ) -> Callable[[str], str]:
-        """Return a function that removes this job's sensitive argument values from an
-        error message.
+    def add_arguments(
+        self,
+        secrets: Secrets,
+        args: Any,
+        kwargs: Any,
+        rebuilt: tuple[Any, Any] | None = None,
+    ) -> None:
+        """Add a job's hidden arguments to `secrets`.
 
         `rebuilt` is (args, kwargs) as the task receives them. A message may quote an
         enum member by its name, which the stored arguments don't have.
         """
-        secrets: set[str] = set()
         for (name, value), (_, received) in zip(
             self._get_named_arguments(args, kwargs),
             self._get_named_arguments(*rebuilt or (args, kwargs)),
             strict=True,
         ):
-            redacted = self._redact_value(name, value)
-            # Don't compare with !=, which raises for Decimal("sNaN").
-            if redacted is not value:
-                secrets |= set(_iter_string_forms([value, received])) - set(
-                    _iter_string_forms(redacted)
-                )
-        # Replace the longest strings first, since they may contain shorter ones.
-        longest_first = sorted(secrets, key=len, reverse=True)
-
-        def redact_message(text: str) -> str:
-            for secret in longest_first:
-                text = text.replace(secret, REDACTED_PLACEHOLDER)
-            return text
-
-        return redact_message
+            if (shown := self._redact_value(name, value)) is not value:
+                secrets.add([value, received], shown)
 
     def _redact_column(self, column: str, value: Any) -> Any:
         if value is None:
@@ -248,8 +303,20 @@ class Redaction:
         return is_extra_keyword and var_keyword_name in self._redact_option
 
 
-# Hides everything. Used when a task's `redact` option can't be determined.
-REDACT_ALL = Redaction(None)
+REDACT_ALL = Redaction(
+    None,
+    reason=gettext_lazy(
+        "Arguments and results are hidden, because this process can't import the task to "
+        "see which values it redacts. You can read them in manage.py shell."
+    ),
+)
+_REDACT_OUTDATED = Redaction(
+    None,
+    reason=gettext_lazy(
+        "Arguments and results are hidden, because the task redacts values, and the "
+        "arguments no longer fit its parameters. You can read them in manage.py shell."
+    ),
+)
 
 
 def hide_defaults(
@@ -299,8 +366,8 @@ def get_arguments_by_name(
 def _iter_string_forms(value: Any) -> Iterator[str]:
     """Yield the strings to search for when removing a secret value from an error message.
 
-    Every string and number nested in the value is yielded as is, and also escaped as
-    repr() and JSON would print it. So are typed values, such as UUIDs and dates.
+    Every string and number nested in the value is yielded as is, and also in its
+    common encodings. So are typed values, such as UUIDs and dates.
     """
     if isinstance(value, typed_json.AnnotatedValue):
         yield from _iter_string_forms(value.value)
@@ -322,4 +389,23 @@ def _iter_string_forms(value: Any) -> Iterator[str]:
         return
     text = "" if value is None or isinstance(value, bool) else str(value)
     if len(text) >= MIN_SECRET_LENGTH:
-        yield from (text, repr(text)[1:-1], json.dumps(text)[1:-1])
+        yield from _iter_encodings(text)
+
+
+def _iter_encodings(text: str) -> Iterator[str]:
+    """Yield a string as it appears in plain text, Base64, repr(), JSON, HTML and URLs."""
+    yield text
+    data = text.encode(errors="surrogatepass")
+    for encode in (b64encode, urlsafe_b64encode):
+        yield encode(data).decode().rstrip("=")
+    if data.isalnum():
+        return
+    # repr() escapes an apostrophe only if the whole message has both kinds of quotes.
+    yield from (repr(text)[1:-1], repr(f'"{text}')[2:-1], repr(data)[2:-1])
+    yield from (json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1])
+    yield from (html.escape(text), html.escape(text, quote=False))
+    for safe in _SAFE_URL_CHARACTERS:
+        encoded = quote(data, safe)
+        for form in {encoded, encoded.replace("%20", "+")}:
+            # A URL inside another one, as in `?next=`, is encoded twice.
+            yield from (form, quote(form, safe=""))

@@ -268,14 +268,15 @@ def get_retention(name: str, queue: str) -> RetentionRules:
     return conf.retention(queue) | (task.retention if task else {})
 
 
-def get_redaction(name: str) -> Redaction | None:
-    """Return the object that hides a task's sensitive values, or None if nothing is hidden.
+def get_redaction(task: TaskOptions | None, args: Any, kwargs: Any) -> Redaction | None:
+    """Return the object that hides a job's sensitive values, or None if nothing is hidden.
 
-    Nothing is hidden for a task that is no longer registered. If the task modules can't
-    be imported, the task's `redact` option is unknown, so everything is hidden.
+    `task` is the result of find(). An unknown task may have had a `redact` option, so all
+    of its values are hidden.
     """
-    task = _find_task_for_display(name)
-    return task.redaction if isinstance(task, TaskOptions) else task
+    if task is None:
+        return REDACT_ALL
+    return task.redaction and task.redaction.for_arguments(args, kwargs)
 
 
 def get_registered_redaction(name: str) -> Redaction | None:
@@ -298,24 +299,8 @@ def get_redacted_task_names() -> list[str]:
 
 def get_signature(name: str) -> inspect.Signature | None:
     """Return a task's signature, or None if the task can't be found."""
-    task = _find_task_for_display(name)
-    return task.signature if isinstance(task, TaskOptions) else None
-
-
-def _find_task_for_display(name: str) -> TaskOptions | Redaction | None:
-    """Look up a task in order to display one of its jobs, importing task modules if needed.
-
-    Returns None if there is no such task. If the task wasn't found because an import
-    failed, nobody knows which of its arguments are sensitive. REDACT_ALL is then
-    returned, which hides all of them.
-    """
-    if name not in _tasks_by_name:
-        # The task's module may not have been imported yet, as is common in a web process.
-        try:
-            autodiscover()
-        except Exception:
-            return _tasks_by_name.get(name, REDACT_ALL)
-    return _tasks_by_name.get(name)
+    task = find(name)
+    return task.signature if task else None
 
 
 # Discovering task modules

@@ -355,7 +355,7 @@ class JobContext(DjangoContext):
         most once a second, and the last one with the outcome. Stored reports are visible
         immediately, even for an atomic task. This call never waits for the database.
 
-        Redacted arguments and unstorable characters are removed from the text, and a long text
+        Redacted values and unstorable characters are removed from the text, and a long text
         is shortened. Raises TypeError if `done` or `total` is not a number.
 
         `data` is any other state of the run, and is stored under the key "data". Raises
@@ -395,7 +395,7 @@ class JobContext(DjangoContext):
         using = self.database or router.db_for_write(model)
         rows: QuerySet[Job] = QuerySet(model, using=using)
         try:
-            jobs = get_predecessor_results(rows, self.job_id)
+            jobs = get_predecessor_results(rows, self.job_id, self._job.secrets)
         except (NoResult, Snooze):
             self._check_job_ownership(rows)
             raise

@@ -1,4 +1,4 @@
-"""Remove the argument values that a task lists in `redact` from its exceptions.
+"""Remove the values that a task hides with `redact` from its exceptions.
 
 These values must not reach the log, error trackers or the job's row.
 """
@@ -35,7 +35,7 @@ from django_leasequeue.tasks.tracebacks import (
 
 
 class WithoutHidden(Exception):
-    """A copy of an exception without the task's redacted argument values.
+    """A copy of an exception without the task's redacted values.
 
     The copy has the original's class name. Redacted values are removed from its
     message, notes, causes and group members, and its traceback has no local variables.
@@ -47,22 +47,32 @@ class WithoutHidden(Exception):
 
 
 def get_redactor(job: ClaimedJob) -> Callable[[str], str]:
-    """Return a function that removes the job's redacted argument values from a string."""
+    """Return a function that removes the job's hidden values from a string.
+
+    The function also removes the hidden results that the run receives later.
+    """
     redaction = registry.get_registered_redaction(job.task)
     if redaction is None:
-        return str
+        return job.secrets.remove_from
     args, kwargs = decode_json_column(job.args), decode_json_column(job.kwargs)
     rebuilt = None
     if isinstance(args, list) and isinstance(kwargs, dict):
         # If this fails, the task wasn't called either.
         with suppress(Exception):
             rebuilt = rebuild_arguments(registry.get(job.task), args, kwargs)
-    return redaction.get_message_redactor(args, kwargs, rebuilt)
+    redaction.add_arguments(job.secrets, args, kwargs, rebuilt)
+    return job.secrets.remove_from
+
+
+def note_result(job: ClaimedJob, value: Any) -> None:
+    """Keep the value of a step, a signal or the job out of messages, if the task hides it."""
+    if redaction := registry.get_registered_redaction(job.task):
+        job.secrets.add(value, redaction.redact_result(value))
 
 
 def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
-    """Return a redacted copy of the error, or the error itself if the task redacts nothing."""
-    if registry.get_registered_redaction(job.task) is None:
+    """Return a redacted copy of the error, or the error itself if nothing is hidden."""
+    if not job.secrets and registry.get_registered_redaction(job.task) is None:
         return error
     redact = get_redactor(job)
     try:

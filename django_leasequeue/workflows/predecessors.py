@@ -14,6 +14,7 @@ from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_result
+from django_leasequeue.tasks.redaction import REDACT_ALL, Secrets
 from django_leasequeue.workflows.dependencies import (
     REMOVED_STATUS,
     UNFINISHED_STATUSES,
@@ -49,8 +50,13 @@ class _PredecessorWithoutResult(Predecessor):
         raise self[2]
 
 
-def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
-    """Return the predecessors of the job with this id; see JobContext.predecessors()."""
+def get_predecessor_results(
+    rows: QuerySet[Job], pk: int, secrets: Secrets | None = None
+) -> list[Predecessor]:
+    """Return the predecessors of the job with this id; see JobContext.predecessors().
+
+    The results that their tasks hide are added to `secrets`.
+    """
     dependencies = get_dependency_queryset(rows).filter(job_id=pk).order_by("pk")
     columns = (
         "predecessor_id",
@@ -78,10 +84,14 @@ def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
             result, cls = None, Predecessor
             if status == Status.SUCCEEDED:
                 try:
-                    stored = _load_result(rows, job, text)
-                    result = rebuild_result(find_task(task), stored)
+                    options, stored = find_task(task), _load_result(rows, job, text)
                 except ResultNotStored as error:
                     result, cls = error, _PredecessorWithoutResult
+                else:
+                    redaction = options.redaction if options else REDACT_ALL
+                    if redaction and secrets is not None:
+                        secrets.add(stored, redaction.redact_result(stored))
+                    result = rebuild_result(options, stored)
             elif not even_if_failed:
                 _raise_for_unsuccessful_job(rows, job)
             if job not in seen:

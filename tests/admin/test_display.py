@@ -51,9 +51,8 @@ def test_arguments_are_shown_by_parameter_name(admin_client):
             "{ card: 4111-1111, amount: 20, to: zo-e }"
         ]
         assert "field-kwargs" not in html
-    html = get_job_page(
-        admin_client, create_payment_job()
-    )  # The task is no longer registered.
+    with temporary_task(lambda: None, name=TASK_NAME):
+        html = get_job_page(admin_client, create_payment_job())
     assert field_texts(html, "args", "kwargs") == [
         "[ 4111-1111 ]",
         "{ amount: 20, to: zo-e }",

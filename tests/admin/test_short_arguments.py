@@ -57,7 +57,8 @@ def test_short_form(admin_client, redact, args, kwargs, expected):
 def test_invalid_json_is_redacted(admin_client):
     JobFactory(task=TASK_NAME)
     Job.objects.update(args=Value('["4111', output_field=TextField()))
-    assert "4111" in get_cell(admin_client)
+    with temporary_task(pay, name=TASK_NAME):
+        assert "4111" in get_cell(admin_client)
     with temporary_task(pay, name=TASK_NAME, redact=["card"]):
         assert get_cell(admin_client) == "[hidden]"
 

@@ -142,7 +142,7 @@ def test_options_in_the_decorator(work):
         registered_task.on_timeout,
     ) == (5, 30, "fail")
     assert registered_task.retry_on == (OSError,)
-    assert registry.get_redaction(TASK_NAME).redact_columns(
+    assert registry.get_registered_redaction(TASK_NAME).redact_columns(
         {"kwargs": {"token": 1}}
     ) == {"kwargs": {"token": "[hidden]"}}
     result = django_task.enqueue(7)

@@ -159,7 +159,7 @@ def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch)
     context, read = make_context(lost), context_module.get_predecessor_results
     assert context.results() == [3]
 
-    def fail_over_and_read(rows, pk):
+    def fail_over_and_read(rows, pk, secrets):
         new = reuse_id(pk, leased=True)
         if state is not None:
             new.dependencies.create(predecessor=JobFactory(**{state: True}))

@@ -63,7 +63,7 @@ def test_task_with_unresolvable_annotations_runs(takes_context):
             eventually(lambda: not len(working.running))
         finally:
             working.executor.close(60, 0)
-        rule = registry.get_redaction("shop.fulfil")
+        rule = registry.get_registered_redaction("shop.fulfil")
         assert rule.redact_columns({"kwargs": {"order": 7}}) == {
             "kwargs": {"order": "order 7"}
         }

@@ -43,6 +43,9 @@ def test_dispatch_works_as_a_step(method, admin_client):
     assert finish(fan_out) == [True, "awake"]
     assert Job.objects.filter(status="succeeded").count() == Job.objects.count() == 5
     pk = Job.objects.earliest("pk").pk
+    Job.objects.update(
+        task=tasks.sleep.options.name
+    )  # An unknown task shows no values.
     call_command("jobs", "show", str(pk), stdout=(out := StringIO()))
     assert "<dispatched>" in out.getvalue()
     assert (

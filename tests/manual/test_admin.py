@@ -1,5 +1,6 @@
 """Tests that the examples in docs/admin.md behave as documented."""
 
+from django_leasequeue.tasks.redaction import Secrets
 from django_leasequeue.testing import run_jobs
 from tests.manual.pages import run_command
 
@@ -15,8 +16,9 @@ def test_redacted_values_reach_the_task_but_are_not_shown(manual, mailoutbox):
     assert "8264-1937" in mailoutbox[1].body
     _, output = run_command("python manage.py jobs show 2")
     assert '["ann@example.com", "…1937"]' in output
-    redact = send_gift_card.options.redaction.get_message_redactor(args, {})
-    assert redact("8264-1937 was refused") == "[hidden] was refused"
+    secrets = Secrets()
+    send_gift_card.options.redaction.add_arguments(secrets, args, {})
+    assert secrets.remove_from("8264-1937 was refused") == "[hidden] was refused"
 
 
 def test_return_hides_the_result(manual):

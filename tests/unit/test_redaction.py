@@ -1,15 +1,21 @@
 """Tests for the `redact` option, which hides sensitive arguments and results of a job."""
 
 import inspect
+import json
 import logging
+from base64 import b64encode, urlsafe_b64encode
+from urllib.parse import quote, quote_plus
 
 import pytest
+from django.utils.encoding import iri_to_uri
+from django.utils.html import escape
 
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import (
     REDACT_ALL,
     REDACTED_PLACEHOLDER,
     Redaction,
+    Secrets,
     get_arguments_by_name,
     normalize_redact_option,
 )
@@ -153,13 +159,11 @@ def test_arguments_not_matching_the_signature_are_hidden():
 
 
 def test_unknown_task_is_fully_redacted_if_imports_fail(monkeypatch):
-    """If imports fail, an unknown task's rule may exist. Otherwise the task has no rule."""
-    assert registry.get_redaction("shop.gone") is None
     with temporary_task(
         lambda a: None, name="shop.send", aliases=("shop.mail",), redact="a"
     ):
         monkeypatch.setattr(registry, "autodiscover", raise_import_error)
-        assert registry.get_redaction("shop.gone") is REDACT_ALL
+        assert registry.get_redaction(registry.find("shop.gone"), [], {}) is REDACT_ALL
         assert REDACT_ALL.redact_columns(
             {"args": [1], "kwargs": {"a": 1}, "result": 1}
         ) == {
@@ -167,7 +171,7 @@ def test_unknown_task_is_fully_redacted_if_imports_fail(monkeypatch):
             "kwargs": {"a": REDACTED_PLACEHOLDER},
             "result": REDACTED_PLACEHOLDER,
         }
-        rule = registry.get_redaction("shop.mail")
+        rule = registry.get_redaction(registry.find("shop.mail"), [1], {})
         assert rule.redact_columns({"args": [1]}) == {"args": [REDACTED_PLACEHOLDER]}
 
 
@@ -235,9 +239,7 @@ def test_redacted_values_are_removed_from_progress():
     context.on_progress = reports.append
     with registered_task(lambda user, password: None, redact="password"):
         context.progress(1, 2, "trying hunter2")
-    context.progress(1, 2, "trying hunter2")
     assert REDACTED_PLACEHOLDER in reports[0] and "hunter2" not in reports[0]
-    assert "hunter2" in reports[1]
 
 
 def test_errors_are_unchanged_without_redact():
@@ -245,3 +247,33 @@ def test_errors_are_unchanged_without_redact():
         raise ValueError(user)
 
     assert run(work, "anne").error["message"] == "anne"
+
+
+@pytest.mark.parametrize(
+    "encode",
+    [
+        quote,
+        quote_plus,
+        iri_to_uri,
+        escape,
+        str.encode,
+        lambda text: quote(text, safe=""),
+        lambda text: quote_plus(quote_plus(text)),
+        lambda text: repr(f'"{text}"'),
+        lambda text: json.dumps(text, ensure_ascii=False),
+        lambda text: b64encode(text.encode()),
+        lambda text: urlsafe_b64encode(text.encode()),
+    ],
+)
+def test_encoded_values_are_removed_from_errors(encode):
+    def work(key):
+        raise OSError(encode(key))
+
+    outcome = run(work, "Zoë's key+/=@<???\x01", options={"redact": "key"})
+    assert outcome.error["message"].strip("b'\"=") == REDACTED_PLACEHOLDER
+
+
+def test_secrets_are_found_among_thousands():
+    secrets = Secrets()
+    secrets.add([f"code{number}" for number in range(3000)], None)
+    assert secrets.remove_from("code2999 codex code100") == "[hidden] codex [hidden]"

@@ -96,7 +96,7 @@ class _Transaction:
         steps.check_not_timed_out()
         steps.check_not_stopped_inside(self._name)
         try:
-            self.value, text, details = serialize_result(self._name, value)
+            self.value, text, details = serialize_result(steps.job, self._name, value)
         except (TypeError, ValueError) as error:
             error.add_note("The step's writes were rolled back.")
             steps.fail(error, permanently=True)

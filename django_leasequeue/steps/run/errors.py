@@ -226,6 +226,7 @@ class CaughtErrors:
                 self._raised_by_step[name].remove(caught)
                 self._reopen(caught)
                 continue
+            yield from journal.note_results_inside(name)
             on_missing = partial(self._report_missing, record)
             error = objects.rebuild(record.details["error"], on_missing)
             if type(error) is objects.Placeholder:

@@ -20,6 +20,7 @@ from django_leasequeue.steps.records import (
 from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.steps.run.generators import Mutex, WaitGenerator
 from django_leasequeue.steps.run.places import get_code_checksum, get_item_numbers
+from django_leasequeue.worker.error_redaction import note_result
 
 if TYPE_CHECKING:
     from django_leasequeue.steps.run.runner import StepRunner
@@ -137,7 +138,17 @@ class Journal:
             raise self._steps.fail(
                 ValueError(f"The recorded result of step {record.name!r} is not JSON.")
             )
+        if record.kind in (None, StepKind.SIGNAL):
+            note_result(self._steps.job, result)
         return result
+
+    def note_results_inside(self, name: str) -> WaitGenerator:
+        """Read the hidden results inside a skipped step, which its recorded error may quote."""
+        task = self._steps.context.task
+        if task is not None and task.redaction:
+            for record in self._records_with_results:
+                if name in record.place and "object" not in record.details:
+                    yield from self.read_result(record)
 
     # Places
 

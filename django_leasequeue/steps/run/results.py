@@ -24,8 +24,10 @@ from django_leasequeue.steps.run.generators import (
     is_in_event_loop,
 )
 from django_leasequeue.tasks import serialization
+from django_leasequeue.worker.error_redaction import note_result
 
 if TYPE_CHECKING:
+    from django_leasequeue.jobs.claimed_job import ClaimedJob
     from django_leasequeue.steps.run.runner import StepRunner
 
 _ADVICE = "Make the step's function return None or a small value, such as an id"
@@ -53,7 +55,7 @@ class StepResults:
         """Record a step's result, and return the value for the task."""
         steps, seconds, failure = self._steps, clock.now() - started_at, None
         try:
-            result = serialize_result(name, value)
+            result = serialize_result(steps.job, name, value)
         except (TypeError, ValueError) as error:
             failure = steps.fail(error, permanently=True)
             if inspect.iscoroutine(value) or inspect.isgenerator(value):
@@ -108,7 +110,7 @@ def _load_dispatched_jobs(value: Any) -> None:
                 vars(job).update(vars(row) | vars(job))
 
 
-def serialize_result(name: str, value: Any) -> SerializedResult:
+def serialize_result(job: ClaimedJob, name: str, value: Any) -> SerializedResult:
     """Serialize a step's result, or raise TypeError or ValueError.
 
     If the result had to be converted for JSON, the task gets the converted form. It then
@@ -127,10 +129,14 @@ def serialize_result(name: str, value: Any) -> SerializedResult:
     try:
         if inspect.iscoroutine(value):
             value.close()  # Avoid Python's "never awaited" warning.
+        text = None
         with contextlib.suppress(TypeError):
-            return SerializedResult(value, dump(), {})
-        text = dump(convert=True)
-        return SerializedResult(serialization.load(text), text, {})
+            text = dump()
+        if text is None:
+            text = dump(convert=True)
+            value = serialization.load(text)
     except (TypeError, ValueError) as error:
         error.add_note(f"{_ADVICE}.")
         raise
+    note_result(job, value)
+    return SerializedResult(value, text, {})

@@ -18,6 +18,7 @@ from django_leasequeue.steps.records import Record
 from django_leasequeue.steps.run.generators import WaitGenerator
 from django_leasequeue.steps.run.runner import StepRunner
 from django_leasequeue.tasks.time_arguments import clean_end_time
+from django_leasequeue.worker.error_redaction import note_result
 
 
 class Wait(NamedTuple):
@@ -63,6 +64,7 @@ def pass_or_suspend(steps: StepRunner, wait: Wait) -> WaitGenerator:
         yield from steps.suspend(Snoozed(step.wake_at - step.now, step.wake_at, signal))
     if isinstance(step.result, BrokenJSON):
         raise ValueError(f"The recorded value of the signal {signal!r} is not JSON.")
+    note_result(steps.job, step.result)
     return step.result
 
 

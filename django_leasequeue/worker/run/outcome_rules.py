@@ -50,6 +50,7 @@ from django_leasequeue.exceptions import (
     UnsupportedResult,
     WorkersLost,
 )
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs import error_list, events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import (
@@ -74,6 +75,7 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import (
     add_task_frame,
     get_redactor,
+    note_result,
     redact_error,
 )
 from django_leasequeue.worker.log import log_job_message, logger, plural
@@ -125,6 +127,9 @@ def get_outcome_for_return_value(
         value, conf.max_result_bytes, task.annotations.mark_result
     )
     if problem is None:
+        if text and task.redaction:
+            # The error of a callback may quote the result.
+            note_result(job, decode_json_column(text))
         return Succeeded(text)
     # Redact the message, since it may quote keys of the returned value.
     problem = make_storable_text(get_redactor(job)(problem), *events.MAX_REASON_SIZE)
