@@ -29,10 +29,11 @@ from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred_writes, expiry, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.shares.due_times import DUE_AT
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import CELERY_PREFIX, DedupKey, PreparedJob
+from django_leasequeue.workflows.dependencies import get_dependency_queryset
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -329,6 +330,20 @@ def _is_sent_by_celery(prepared: PreparedJob, holder: Job) -> bool:
     return any(group and group.startswith(CELERY_PREFIX) for group in groups)
 
 
+def _has_other_predecessors(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether the duplicate follows a stored job or a group that the job doesn't."""
+    if prepared.dependencies is None:
+        return bool(prepared.after_group) and prepared.after_group != holder.after_group
+    rows = get_dependency_queryset(QuerySet(type(holder), using=holder._state.db))
+    stored = rows.filter(job_id=holder.pk).values_list("predecessor_id", "group")
+    if not stored and holder.blocked == Blocked.AWAITS_JOBS:
+        return (
+            False  # The job belongs to this batch, whose dependencies are stored last.
+        )
+    others = {*prepared.dependencies.predecessors}.difference(*stored)
+    return any(isinstance(other, int | str) for other in others)
+
+
 def _warn_about_ignored_options(
     prepared: PreparedJob, holder: Job, outcome: DispatchOutcome
 ) -> None:
@@ -337,13 +352,15 @@ def _warn_about_ignored_options(
     group = values.get("group", holder.group)
     if group != holder.group and not _is_sent_by_celery(prepared, holder):
         cures["group"] = "Make the group part of the dedup id."
+    if _has_other_predecessors(prepared, holder):
+        cures["after or after_group"] = "Use supersedes=True instead of a dedup id."
     if not prepared.required_dedup.replace:
         for name in _get_changed_options(prepared, holder):
             cures[name] = "Add replace=True to the Dedup."
     elif outcome is DispatchOutcome.RERUN:
         # A run must free the same slots that it has taken, so its keys can't change.
-        keys = {limit.key for limit in parse_limits(prepared.limits)}
-        keys |= {values["concurrency_key"], values.get("share")}
+        keys = {values["concurrency_key"], values.get("share")}
+        keys.update(limit.key for limit in parse_limits(prepared.limits))
         if keys - {None, holder.share, *(old.key for old in get_job_limits(holder))}:
             cures["concurrency, rate or share key"] = (
                 "Make the key part of the dedup id."

@@ -64,3 +64,13 @@ def test_ignored_option_warns_before_anything_is_written(options, message):
     with pytest.raises(RuntimeWarning, match=message):
         usual.using(**options).dispatch(3, 3)
     assert row(job) == before
+
+
+def test_only_a_different_predecessor_warns():
+    first, second = (add.dispatch(1, 1).job for _ in range(2))
+    follower = newest.using(after=first)
+    Job.objects.dispatch_many([follower.spec(1, 1), follower.spec(2, 2)])
+    follower.dispatch(3, 3)
+    for options in ({"after": second}, {"after_group": "g"}):
+        with pytest.raises(RuntimeWarning, match="ignores its after"):
+            newest.using(**options).dispatch(4, 4)
