@@ -385,6 +385,7 @@ class Session:
             command += ["-m", "not slow"]
         if part in ("celery", matrix.OLDER_CELERY_PART):
             command += ["--ds", matrix.CELERY_SETTINGS]
+        if part in ("celery", matrix.OLDER_CELERY_PART, matrix.RELEASED_PART):
             variables["PYTHONPATH"] = str(CELERY_BEAT_DIR)
         if part == matrix.OLDER_CELERY_PART:
             variables["PYTHONPATH"] += f"{os.pathsep}{OLDER_CELERY_DIR}"

@@ -54,8 +54,11 @@ PROJECT_TESTS = [
     *_test_paths("crash", "demo", "deployment", "readme", "tutorial"),
     *_test_paths("unit", "bare_project", "packaging"),
 ]
+# The examples of earlier releases, run against this package on SQLite.
+RELEASED_TESTS = "tests/released"
+RELEASED_PART = "released"
 # These parts run only with --checks, because they are slow and queue changes rarely break them.
-CHECKS_ONLY_PARTS = {"browser", "projects"}
+CHECKS_ONLY_PARTS = {"browser", "projects", RELEASED_PART}
 # Smoke tests that check that the benchmarks still run.
 BENCHMARK_TESTS = "tests/crash/test_benchmarks.py"
 # Tests of SQL that this package writes itself, or that it modifies after Django generates it.
@@ -362,6 +365,7 @@ PARTS = [
     "races",
     "admin",
     "commands",
+    RELEASED_PART,
     "projects",
     "units",
     "browser",
@@ -403,6 +407,7 @@ def default_parts(database, *, is_matrix=False):
                 RACE_TESTS,
                 CRASH_TESTS,
                 BROWSER_TESTS,
+                RELEASED_TESTS,
                 ADMIN_TESTS,
                 MODEL_TESTS,
                 PROGRAM_TESTS,
@@ -418,6 +423,7 @@ def default_parts(database, *, is_matrix=False):
             "races": [RACE_TESTS],
             "browser": [BROWSER_TESTS],
             "projects": PROJECT_TESTS,
+            RELEASED_PART: [RELEASED_TESTS],
             "units": _without(["tests/unit"], *PROJECT_TESTS),
         }
     races = [RACE_TESTS]
@@ -457,7 +463,8 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
     """Return the parts of the full matrix for `database` and one Python version.
 
     The newest Python runs every file on SQLite and the newest servers. The exceptions
-    are tests/unit and the browser tests, which use no server, and PROCESS_TESTS.
+    are tests/unit, tests/released and the browser tests, which use no server, and
+    PROCESS_TESTS.
 
     The oldest Python runs SQL_TESTS on the newest servers. On SQLite it runs everything
     except the race and crash tests that depend on neither Django nor Python. The
@@ -474,6 +481,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             RACE_TESTS,
             CRASH_TESTS,
             BROWSER_TESTS,
+            RELEASED_TESTS,
             MODEL_TESTS,
             PROGRAM_TESTS,
             CELERY_TESTS,
@@ -500,6 +508,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             RACE_TESTS,
             CRASH_TESTS,
             BROWSER_TESTS,
+            RELEASED_TESTS,
             MODEL_TESTS,
             PROGRAM_TESTS,
             CELERY_TESTS,

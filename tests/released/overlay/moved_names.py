@@ -1,0 +1,49 @@
+"""Find the private names that a release's tests import, wherever they are today."""
+
+import re
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+
+import django_leasequeue
+
+PACKAGE = Path(django_leasequeue.__file__).parent
+
+
+class MissingName:
+    """A placeholder that fails only when used, since helpers import more than examples need."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def __getattr__(self, name):
+        raise AttributeError(f"{self.path} is gone. Add its new name to RENAMES.")
+
+    def __call__(self, *args, **kwargs):
+        return self.call
+
+
+def find(module, name):
+    """Return the result of `from module import name`, or else the nearest object of that name."""
+    try:
+        return getattr(__import__(module, fromlist=[name]), name)
+    except (ImportError, AttributeError):
+        pass
+    sources, old_parts = _read_sources(), set(module.split("."))
+    definition = re.compile(rf"^(?:class |def )?{name}(?:[(:]| =)", re.M)
+    for parts in sorted(sources, key=lambda parts: len(old_parts ^ set(parts))):
+        if parts[-1] == name:
+            return import_module(".".join(parts))
+        if name in sources[parts] and definition.search(sources[parts]):
+            return getattr(import_module(".".join(parts)), name)
+    return MissingName(f"{module}.{name}")
+
+
+@cache
+def _read_sources():
+    """Map each module's name, split at its dots, to its source."""
+    sources = {}
+    for path in sorted(PACKAGE.rglob("*.py")):
+        module = path.parent if path.stem == "__init__" else path.with_suffix("")
+        sources[module.relative_to(PACKAGE.parent).parts] = path.read_text()
+    return sources

@@ -1,0 +1,188 @@
+"""The releases whose examples test_examples.py runs, and how their tests are adapted.
+
+Only private names, wording and warnings may be bridged here. Never edit an example's code:
+if it fails, restore the behaviour in the package.
+"""
+
+from typing import NamedTuple
+
+# Replacements in the tests of every release.
+HARNESS_EDITS = {
+    # New warnings are allowed.
+    '"-W", "error"': '"-W", "ignore"',
+    '"--fail-level",\n        "WARNING"': '"--fail-level=ERROR"',
+    # Subprocesses keep the path to today's package.
+    '"PYTHONPATH": str(ROOT)': '"PYTHONPATH": os.environ["PYTHONPATH"]',
+    '"PYTHONPATH": str(tmp_path)': (
+        '"PYTHONPATH": f"{tmp_path}:" + __import__("os").environ["PYTHONPATH"]'
+    ),
+    # So do the tutorial's commands, which therefore need no virtual environment.
+    "DJANGO|PYTHON|": "DJANGO|",
+    r"{ACTIVATE}\n": "",
+    'command.replace("pip install", PIP)': 're.sub(".*(venv|pip install).*", "true", command)',
+}
+# Private names that the releases' tests use, and what they are called today. A name or
+# module that has only moved needs no entry.
+RENAMES = {
+    "_tasks": "_tasks_by_name",
+    "conf.problems": "conf.get_errors",
+    "firing.fire": "firing.create_due_jobs",
+    "make_due_jobs": "create_due_jobs",
+    "jobs import scheduled": "schedules import firing as scheduled",
+    "found.solo_due": "found.has_due_isolated_jobs",
+    "found.suspects": "found.has_due_isolated_jobs",
+    "worker import bounded": "worker import statement_timeout",
+    "worker import database": "worker import statement_timeout",
+    "bounded.let_go": "statement_timeout.remove_statement_timeout",
+    "database.lift_time_limit": "statement_timeout.remove_statement_timeout",
+    "LONGEST_DATA": "MAX_RECORDED_ARGUMENTS_LENGTH",
+    "MOST_STEPS": "MAX_TIMELINE_STEPS",
+    "PER_QUEUE": "PER_QUEUE_KEYS",
+    "Rule": "RetentionRule",
+    "rank": "get_queue_position",
+    "Selection": "QueueSelection",
+    "VERBS": "SUBCOMMANDS",
+    "Cancellation": "CancelResult",
+    "ForcedRelease": "ReleaseResult",
+    "MadeDue": "RunNowResult",
+    "Removal": "RemoveResult",
+    "Retrial": "RetryResult",
+    "].shown": "].redact_columns",
+    "].without": "].get_message_redactor",
+}
+
+
+class Release(NamedTuple):
+    commit: str
+    #: Maps each settings module to the tests that run examples with it.
+    tests: dict[str, list[str]]
+    #: Tests that run no example, but require a page to list all that the package has today.
+    deselected: list[str]
+    #: Expectations that were no promise, as (file, old text, new text).
+    exceptions: list[tuple[str, str, str]]
+
+
+COMMON_TESTS = [
+    "database/test_*_docs.py",
+    "crash/test_deployment.py",
+    "crash/test_readme.py",
+    "crash/test_tutorial.py",
+    "unit/test_example_shop.py",
+]
+OPERATIONS = "tests/database/test_operations_docs.py"
+TROUBLESHOOTING = "tests/manual/test_troubleshooting.py"
+# The exceptions that the first two releases share.
+EARLY_EXCEPTIONS = [
+    # A fixture patches a private constant that is gone.
+    ("tests/conftest.py", 'float("inf"))', "None, create=True)"),
+    # checkjobs was reworded.
+    ("docs/tutorial.md", "All is well.", "No problems found."),
+    # There are more kinds of events, and more options of schedules.
+    (OPERATIONS, "sorted(told) == sorted(", "set(told) <= set("),
+    ("tests/database/test_schedules_docs.py", "told == fields", "told <= fields"),
+]
+
+# The latest release comes last.
+RELEASES = [
+    Release(
+        "5a8064c914bd48f5bc3dc762cd3d4dfcaf377a8d",
+        tests={
+            "tests.settings": [
+                *COMMON_TESTS,
+                "database/test_readme.py",
+                "database/test_prune.py::test_the_docs_are_right",
+                "crash/test_demo.py::test_the_demo_counts_what_it_must_each_time",
+            ]
+        },
+        deselected=[
+            "database/test_backend_docs.py::test_the_options_are_named",
+            "database/test_operations_docs.py::test_table_of_causes",
+            "database/test_operations_docs.py::test_tables_of_verbs_and_exit_codes",
+        ],
+        exceptions=[
+            *EARLY_EXCEPTIONS,
+            # why() has gained a hint.
+            (
+                OPERATIONS,
+                "last minute.",
+                "last minute. Start one with manage.py runjobs.",
+            ),
+            # There are more subcommands, and more settings of queues.
+            (OPERATIONS, "verbs == set(", "verbs <= set("),
+            ("tests/database/test_queues_docs.py", "PER_QUEUE} ==", "PER_QUEUE} >="),
+            # A private function is gone.
+            (
+                "tests/database/test_dedup_docs.py",
+                "dedup_constraint(Job.objects.all())",
+                "next(c for c in Job._meta.constraints if 'dedup' in c.name)",
+            ),
+        ],
+    ),
+    Release(
+        "1e6ecdbf9f1341cc355040b6741e2d94531652d6",
+        tests={
+            "tests.settings": [
+                *COMMON_TESTS,
+                "database/test_readme.py",
+                "database/test_remove_prune.py::test_the_docs_are_right",
+                "crash/test_demo.py::test_the_demo_counts_what_it_must",
+            ]
+        },
+        deselected=[
+            "database/test_backend_docs.py::test_the_options_are_named",
+            "database/test_operations_docs.py::test_list_of_causes",
+            "database/test_operations_docs.py::test_verbs_and_their_limits",
+        ],
+        exceptions=[
+            *EARLY_EXCEPTIONS,
+            # The hint of why() was reworded.
+            ("docs/tutorial.md", " manage.py runjobs starts one.", ""),
+            (
+                OPERATIONS,
+                'manage.py runjobs starts "\n        "one.',
+                "Start one with manage.py runjobs.",
+            ),
+        ],
+    ),
+    Release(
+        "eeaa279204fb1d66058e00760b4ac01adec6e2a3",
+        tests={
+            "tests.settings": [
+                *COMMON_TESTS,
+                "manual/test_*.py",
+                "database/test_coming_from_tables.py",
+                "database/test_routing.py::test_each_job_is_stored_in_the_database_of_its_queue",
+                "database/test_views_run_jobs.py::test_responds_with_counts_although_a_job_failed",
+                "crash/test_demo.py::test_demo_prints_expected_counts",
+                "crash/test_other_apps.py::test_documented_settings_pass_the_checks",
+                "crash/test_timed.py::test_job_of_killed_call_is_run_by_a_later_call[--processes=1]",
+            ],
+            "tests.celery.settings": [
+                "celery/test_docs.py",
+                "celery/test_beat_import.py::test_documented_output",
+                "celery/test_beat_import.py::test_output_in_the_manual",
+            ],
+        },
+        deselected=[
+            "manual/test_backend.py::test_all_options_are_documented",
+            "manual/test_schedules.py::test_options_table_lists_all_options",
+            # These test only the harness.
+            "manual/test_pages.py",
+        ],
+        exceptions=[
+            # The admin's button was renamed.
+            ("tests/manual/test_workflows.py", '"Resume: 3 jobs"', ': 3 jobs"'),
+            # Kinds of events and causes may be added.
+            (
+                TROUBLESHOOTING,
+                'sorted(documented_kinds("Events")) == kinds',
+                'set(documented_kinds("Events")) <= set(kinds)',
+            ),
+            (
+                TROUBLESHOOTING,
+                "in CauseKind]",
+                'in map(CauseKind, documented_kinds("Causes"))]',
+            ),
+        ],
+    ),
+]
