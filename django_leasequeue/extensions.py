@@ -95,7 +95,7 @@ def add_polling_task(name: str) -> None:
 
 
 def add_resume_warning(message: str, select: Callable[[Any], Iterable[int]]) -> None:
-    """Make the admin and `jobs resume` show a warning before certain jobs are resumed.
+    """Make resume(), the admin and `jobs resume` warn before certain jobs are resumed.
 
     `select` takes a queryset of jobs that will run again, and returns the ids of those
     to list after `message`. The admin translates the message.

@@ -21,11 +21,12 @@ from typing import NamedTuple
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.caller_warnings import describe_jobs, warn_at_caller
+from django_leasequeue.caller_warnings import describe_jobs
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.steps.resuming import list_jobs_with_steps
 from django_leasequeue.tasks.job_spec import DedupKey
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.resume_plan import (
@@ -35,6 +36,7 @@ from django_leasequeue.workflows.resume_plan import (
     Workflow,
     WorkflowJob,
 )
+from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
 # How long to poll locked jobs. A worker that cancels followers locks them briefly, and
 # two simultaneous resumes may each lock a part of the workflow.
@@ -64,14 +66,22 @@ class ResumeResult(NamedTuple):
     gone: set[int]
 
 
-def warn_about_discarded_steps(ids: list[int]) -> None:
-    """Warn the caller of resume() that these jobs, if any, are about to lose their steps."""
-    if ids:
-        warn_at_caller(
+def list_warnings(
+    workflow: Workflow, plan: ResumePlan, keep_steps: bool | None
+) -> list[str]:
+    """Return the warnings for the caller of resume(), including those that other apps add."""
+    rows, to_retry = workflow.rows, plan.to_retry
+    messages = [
+        f"{message} {describe_jobs(ids)}. To run only those jobs again, call retry()."
+        for message, ids in get_resume_warnings(rows, to_retry).items()
+    ]
+    if keep_steps is None and (ids := list_jobs_with_steps(rows, to_retry)):
+        messages.append(
             f"resume() repeats the completed steps, loops and waits of {describe_jobs(ids)}. "
             "Pass keep_steps=True to continue from the failure, or keep_steps=False to start "
             "over without this warning."
         )
+    return messages
 
 
 def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResult:

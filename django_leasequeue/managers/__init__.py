@@ -53,7 +53,6 @@ from django_leasequeue.private_api.querysets import (
 )
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.steps.resuming import list_jobs_with_steps
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
     DISPATCH_OPTION_NAMES,
@@ -334,32 +333,33 @@ class JobQuerySet(WorkerQuerySetMethods):
         Returns a ResumeResult that lists the retried jobs, and those that stay failed
         or cancelled by reason. Commits as retry() does. Available only on a queryset.
         """
-        workflow, plan, ids_to_warn_about = self._plan_resume(keep_steps)
-        resume.warn_about_discarded_steps(ids_to_warn_about)
+        workflow, plan, warnings = self._plan_resume(keep_steps)
+        for message in warnings:
+            warn_at_caller(message)
         return resume.resume(workflow, plan, bool(keep_steps))
 
     @queryset_only
     async def aresume(self, *, keep_steps: bool | None = None) -> ResumeResult:
         """See resume()."""
-        workflow, plan, ids = await sync_to_async(self._plan_resume)(keep_steps)
+        workflow, plan, warnings = await sync_to_async(self._plan_resume)(keep_steps)
         # The other thread's stack doesn't contain the caller's line.
-        resume.warn_about_discarded_steps(ids)
+        for message in warnings:
+            warn_at_caller(message)
         return await sync_to_async(resume.resume)(workflow, plan, bool(keep_steps))
 
     def _plan_resume(
         self, keep_steps: bool | None
-    ) -> tuple[Workflow, ResumePlan, list[int]]:
-        """Return the workflow, its plan, and the jobs that would lose their steps unasked."""
+    ) -> tuple[Workflow, ResumePlan, list[str]]:
+        """Return the workflow, its plan, and the warnings for the caller."""
         if not isinstance(keep_steps, bool | None):
             raise TypeError(f"keep_steps must be True or False, not {keep_steps!r}.")
         self._reject_combined_queryset()
         rows = self._get_unfiltered_queryset()
 
-        def read() -> tuple[Workflow, ResumePlan, list[int]]:
+        def read() -> tuple[Workflow, ResumePlan, list[str]]:
             workflow = Workflow(rows, self)
             plan = workflow.plan()
-            unasked = plan.to_retry if keep_steps is None else ()
-            return workflow, plan, list_jobs_with_steps(rows, unasked)
+            return workflow, plan, resume.list_warnings(workflow, plan, keep_steps)
 
         return db.retry_transient(rows.db, RETRY_SECONDS, read)
 

@@ -3,6 +3,7 @@
 from io import StringIO
 
 import pytest
+from asgiref.sync import async_to_sync
 from celery import chain, chord, shared_task
 from django.core.management import call_command
 from django.urls import reverse
@@ -39,9 +40,22 @@ def test_chain_continues():
 
 
 def test_body_of_failed_chord_does_not_run():
-    result = fail_and_resume(chord([add.s(1, 2), fail_during_outage.s(3)], total.s()))
+    with pytest.warns(RuntimeWarning, match=r"header of a chord: job \d+"):
+        result = fail_and_resume(
+            chord([add.s(1, 2), fail_during_outage.s(3)], total.s())
+        )
     assert result.app.AsyncResult(result.id).state == "FAILURE"
     assert not Job.objects.filter(task=total.name).exists()
+
+
+def test_aresume_warns_before_it_writes_and_retry_does_not_warn():
+    outages[:] = ["down"]
+    chord([fail_during_outage.s(3), add.s(1, 2)], total.s()).delay()
+    run_all()
+    failed = Job.objects.filter(status="failed")
+    with pytest.raises(RuntimeWarning, match="header of a chord"):
+        async_to_sync(failed.aresume)(keep_steps=True)
+    assert failed.retry().retried
 
 
 @pytest.mark.parametrize(
