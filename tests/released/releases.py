@@ -11,6 +11,8 @@ HARNESS_EDITS = {
     # New warnings are allowed.
     '"-W", "error"': '"-W", "ignore"',
     '"--fail-level",\n        "WARNING"': '"--fail-level=ERROR"',
+    # This check recognizes only the SQL of its own release.
+    "token_guard.install()": "",
     # Subprocesses keep the path to today's package.
     '"PYTHONPATH": str(ROOT)': '"PYTHONPATH": os.environ["PYTHONPATH"]',
     '"PYTHONPATH": str(tmp_path)': (
