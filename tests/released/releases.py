@@ -50,7 +50,6 @@ RENAMES = {
     "Removal": "RemoveResult",
     "Retrial": "RetryResult",
     "].shown": "].redact_columns",
-    "].without": "].get_message_redactor",
 }
 
 
@@ -77,6 +76,8 @@ TROUBLESHOOTING = "tests/manual/test_troubleshooting.py"
 EARLY_EXCEPTIONS = [
     # A fixture patches a private constant that is gone.
     ("tests/conftest.py", 'float("inf"))', "None, create=True)"),
+    # The private method that redacted messages is gone.
+    (OPERATIONS, "cleaned = ", "return  # "),
     # checkjobs was reworded.
     ("docs/tutorial.md", "All is well.", "No problems found."),
     # There are more kinds of events, and more options of schedules.
@@ -174,6 +175,15 @@ RELEASES = [
         exceptions=[
             # The admin's button was renamed.
             ("tests/manual/test_workflows.py", '"Resume: 3 jobs"', ': 3 jobs"'),
+            # The private method that redacted messages is gone.
+            ("tests/manual/test_admin.py", "redact = ", "return  # "),
+            # The test omits the example's task, and an unknown task's arguments are hidden.
+            (
+                TROUBLESHOOTING,
+                "JobFactory(pk=41,",
+                '[block.run() for block in manual("coming_from.md").blocks()[:2]]; '
+                "JobFactory(pk=41,",
+            ),
             # Kinds of events and causes may be added.
             (
                 TROUBLESHOOTING,
