@@ -100,20 +100,29 @@ class Secrets:
     """The strings to remove from a job's messages. Any thread may use this object."""
 
     def __init__(self) -> None:
+        # A string's encodings take up to fifty times its memory. So the string waits in
+        # `_unencoded` until a message is long enough to contain it. Both keys are lengths.
+        self._unencoded: dict[int, set[str]] = {}
         self._by_length: dict[int, set[str]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._by_length)
+        return bool(self._unencoded)
 
     def add(self, value: Any, shown: Any) -> None:
         """Add the parts of a value that `shown`, its redacted form, leaves out."""
         # Don't compare with !=, which raises for Decimal("sNaN").
         if shown is not value:
             for text in set(_iter_string_forms(value)) - set(_iter_string_forms(shown)):
-                self._by_length.setdefault(len(text), set()).add(text)
+                self._unencoded.setdefault(len(text), set()).add(text)
 
     def remove_from(self, text: str) -> str:
         """Return the text with each secret replaced by the placeholder."""
+        for length, waiting in self._unencoded.copy().items():
+            for secret in waiting.copy() if length <= len(text) else ():
+                for form in _iter_encodings(secret):
+                    self._by_length.setdefault(len(form), set()).add(form)
+                # Discard the secret last, so that another thread can't miss it.
+                waiting.discard(secret)
         # Replace the longest strings first, since they may contain shorter ones.
         for length in sorted(self._by_length, reverse=True):
             secrets, starts = self._by_length[length], range(len(text) - length + 1)
@@ -364,11 +373,7 @@ def get_arguments_by_name(
 
 
 def _iter_string_forms(value: Any) -> Iterator[str]:
-    """Yield the strings to search for when removing a secret value from an error message.
-
-    Every string and number nested in the value is yielded as is, and also in its
-    common encodings. So are typed values, such as UUIDs and dates.
-    """
+    """Yield the text of each string, number and typed value that is nested in a secret."""
     if isinstance(value, typed_json.AnnotatedValue):
         yield from _iter_string_forms(value.value)
         return
@@ -389,7 +394,7 @@ def _iter_string_forms(value: Any) -> Iterator[str]:
         return
     text = "" if value is None or isinstance(value, bool) else str(value)
     if len(text) >= MIN_SECRET_LENGTH:
-        yield from _iter_encodings(text)
+        yield text
 
 
 def _iter_encodings(text: str) -> Iterator[str]:
@@ -404,8 +409,7 @@ def _iter_encodings(text: str) -> Iterator[str]:
     yield from (repr(text)[1:-1], repr(f'"{text}')[2:-1], repr(data)[2:-1])
     yield from (json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1])
     yield from (html.escape(text), html.escape(text, quote=False))
-    for safe in _SAFE_URL_CHARACTERS:
-        encoded = quote(data, safe)
+    for encoded in {quote(data, safe) for safe in _SAFE_URL_CHARACTERS}:
         for form in {encoded, encoded.replace("%20", "+")}:
             # A URL inside another one, as in `?next=`, is encoded twice.
             yield from (form, quote(form, safe=""))

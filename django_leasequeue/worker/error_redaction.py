@@ -72,9 +72,12 @@ def note_result(job: ClaimedJob, value: Any) -> None:
 
 def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
     """Return a redacted copy of the error, or the error itself if nothing is hidden."""
-    if not job.secrets and registry.get_registered_redaction(job.task) is None:
-        return error
     redact = get_redactor(job)
+    # A task without `redact` keeps its error, unless that quotes a predecessor's result.
+    if registry.get_registered_redaction(job.task) is None and (
+        not job.secrets or format_traceback(error, redact) == format_traceback(error)
+    ):
+        return error
     try:
         return _copy_error_chain(error, redact, MAX_EXCEPTION_GROUP_DEPTH)
     # Copying runs user code such as __str__(), which may raise anything.

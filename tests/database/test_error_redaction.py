@@ -71,3 +71,17 @@ def test_result_in_errors_of_follower_and_callback(redact, shown, caplog):
         job = run_jobs(raises=False)[-1].job
     assert job.errors[0]["message"] == shown
     assert [str(r.exc_info[1]) for r in caplog.records if r.exc_info] == [shown] * 2
+
+
+def test_follower_keeps_an_error_that_quotes_no_hidden_result(settings):
+    settings.LEASEQUEUE = {**getattr(settings, "LEASEQUEUE", {}), "IMMEDIATE": "eager"}
+
+    def follow(context):
+        raise OSError(len(context.results()))
+
+    with (
+        temporary_task(get_secret, name="first", redact="return") as first,
+        temporary_task(follow, name="second", takes_context=True) as second,
+        pytest.raises(OSError, match="1"),
+    ):
+        second.using(after=first.dispatch().job).dispatch()

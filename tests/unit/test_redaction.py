@@ -3,6 +3,7 @@
 import inspect
 import json
 import logging
+import tracemalloc
 from base64 import b64encode, urlsafe_b64encode
 from urllib.parse import quote, quote_plus
 
@@ -277,3 +278,15 @@ def test_secrets_are_found_among_thousands():
     secrets = Secrets()
     secrets.add([f"code{number}" for number in range(3000)], None)
     assert secrets.remove_from("code2999 codex code100") == "[hidden] codex [hidden]"
+
+
+def test_large_secret_takes_no_memory_until_a_message_could_quote_it():
+    page, secrets = "<p>Zoë's key</p>\n" * 5000, Secrets()
+    tracemalloc.start()
+    try:
+        secrets.add(page, None)
+        secrets.remove_from("No answer")
+        assert tracemalloc.get_traced_memory()[0] < len(page)
+    finally:
+        tracemalloc.stop()
+    assert secrets.remove_from(quote(page)) == REDACTED_PLACEHOLDER

@@ -20,6 +20,7 @@ from django_leasequeue.steps.records import (
 from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.steps.run.generators import Mutex, WaitGenerator
 from django_leasequeue.steps.run.places import get_code_checksum, get_item_numbers
+from django_leasequeue.tasks.redaction import REDACT_RESULT_KEY
 from django_leasequeue.worker.error_redaction import note_result
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class Journal:
         # that it enters nevertheless.
         self._skipped: dict[str, Collection[int]] = {}
         self._records_with_results: list[Record] = []
+        self._records_in_failed_steps: dict[str, list[Record]] = {}
         self._results: dict[str, Any] = {}
         # A job's first run has nothing to load.
         self._is_expired = steps.job.claims > 1 or steps.job.has_steps
@@ -111,6 +113,10 @@ class Journal:
         self.records = {record.name: record for record in records}
         self.errors, self.begun_items = errors, begun_items
         self._records_with_results = [record for record in records if record.size]
+        self._records_in_failed_steps = defaultdict(list)
+        for record in self._records_with_results:
+            for name in errors.keys() & record.place.keys():
+                self._records_in_failed_steps[name].append(record)
         self._results = {}
 
     def read_result(self, record: Record) -> WaitGenerator:
@@ -145,9 +151,9 @@ class Journal:
     def note_results_inside(self, name: str) -> WaitGenerator:
         """Read the hidden results inside a skipped step, which its recorded error may quote."""
         task = self._steps.context.task
-        if task is not None and task.redaction:
-            for record in self._records_with_results:
-                if name in record.place and "object" not in record.details:
+        if task and task.redaction and task.redaction.may_hide(REDACT_RESULT_KEY):
+            for record in self._records_in_failed_steps.pop(name, ()):
+                if "object" not in record.details:
                     yield from self.read_result(record)
 
     # Places
