@@ -2,14 +2,15 @@
 
 A worker starts each job without context variables. A test can't do the same, because
 asgiref, Django's caches and libraries' test doubles depend on theirs. So only the
-variables of the project and its apps are unset.
+variables of the project and its apps are unset, unless they hold a test double.
 """
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, copy_context
 from functools import cache
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, ParamSpec, TypeVar
 
 from asgiref.local import Local
@@ -23,6 +24,7 @@ from django_leasequeue.worker.run.connection_threads import (
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_TEST_MODULE_PATTERN = re.compile(r"\b(conftest|unittest|tests?|test_\w+|testing)\b")
 _FRAMEWORK_PACKAGES = {
     "asgiref",
     "django",
@@ -41,12 +43,18 @@ def call_in_isolated_context(
     share_cache_and_backend_clients()
     context = Context()
     for variable, value in copy_context().items():
-        if not _is_project_variable(variable):
+        if not _is_project_variable(variable) or _is_test_double(value):
             context.run(variable.set, value)
     context.run(translation.deactivate)
     context.run(timezone.deactivate)
     context.run(set_urlconf, None)
     return context.run(call, *args, **kwargs)
+
+
+def _is_test_double(value: object) -> bool:
+    # Without its fake gateway, a job would call the real one.
+    owner = value if issubclass(type(value), type | FunctionType) else type(value)
+    return bool(_TEST_MODULE_PATTERN.search(str(owner.__module__)))
 
 
 @cache

@@ -2,6 +2,7 @@
 
 import threading
 from contextvars import ContextVar, copy_context
+from unittest.mock import Mock
 
 import pytest
 from asgiref.local import Local
@@ -173,3 +174,16 @@ def test_jobs_get_the_variables_of_libraries_but_not_of_the_project(
     with temporary_task(work_async if is_async else work) as task:
         copy_context().run(async_to_sync(dispatch_and_run))
     assert seen == [(DEFAULT_CONTEXT, None, "a mock", threading.get_ident())]
+
+
+class FakeGateway:
+    pass
+
+
+@pytest.mark.parametrize("double", [Mock(), FakeGateway(), FakeGateway, lambda: None])
+def test_jobs_get_the_double_in_a_variable_of_the_project(double):
+    context = copy_context()
+    context.run(CUSTOM_VAR.set, double)
+    with temporary_task(lambda: CUSTOM_VAR.get() is double, name="pay") as task:
+        task.dispatch()
+        assert context.run(run_jobs)[0].job.result is True
