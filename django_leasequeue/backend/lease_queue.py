@@ -263,6 +263,7 @@ def _normalize_arguments(
                     max_bytes=sys.maxsize,
                     names=names,
                     convert=True,
+                    keys=True,
                 )
             except (TypeError, ValueError) as problem:
                 raise error_class(f"{task.module_path}: {problem}") from None

@@ -56,6 +56,7 @@ def dump(
     integers: range | None = None,
     convert: bool = False,
     typed: bool = False,
+    keys: bool = False,
 ) -> str:
     """Serialize a value as compact ASCII JSON, preserving the order of keys.
 
@@ -63,8 +64,8 @@ def dump(
     - `names` lists the parameter names if the value is a list of positional arguments.
     - `integers` is the range of accepted integers, which must cover signed 64-bit
       values. By default there is no range.
-    - `convert` also accepts the classes that _get_json_type() maps to a JSON type, and
-      the keys that stringify_keys() converts.
+    - `convert` also accepts the classes that _get_json_type() maps to a JSON type.
+    - `keys` also accepts the dict keys that stringify_keys() converts.
     - `typed` also accepts the values of typed JSON, such as UUIDs.
 
     Raises TypeError for an unsupported type. Raises ValueError for a value that some
@@ -74,9 +75,11 @@ def dump(
     """
     text = try_dump_flat(value)
     if text is None:
-        _validate_json_value(value, label, max_bytes, names, integers, convert, typed)
+        _validate_json_value(
+            value, label, max_bytes, names, integers, convert, typed, keys
+        )
         try:
-            text = _encode(value, convert)
+            text = _encode(value, keys)
         except ValueError as error:
             # An integer has more digits than this process allows; see
             # sys.set_int_max_str_digits().
@@ -115,7 +118,12 @@ def try_dump_result(
     """
     try:
         text = dump(
-            value, label="result", max_bytes=max_bytes, convert=True, typed=True
+            value,
+            label="result",
+            max_bytes=max_bytes,
+            convert=True,
+            typed=True,
+            keys=True,
         )
         return text, None
     except (TypeError, ValueError) as error:
@@ -147,12 +155,12 @@ def _stringify_key(key: Any) -> str:
     return typed_json.format_scalar(key) or json.dumps(key)
 
 
-def _encode(value: Any, convert: bool) -> str:
+def _encode(value: Any, keys: bool) -> str:
     try:
         return _encode_json(value)
     except TypeError:
         # The json module converts a number that is a key, but not a UUID or a date.
-        value = stringify_keys(value) if convert else value
+        value = stringify_keys(value) if keys else value
         return typed_json.dumps(value, separators=(",", ":"))
 
 
@@ -195,6 +203,7 @@ def _validate_json_value(
     integers: range | None,
     convert: bool,
     typed: bool,
+    keys: bool,
 ) -> None:
     """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
     # Use a loop rather than recursion, so that very deep nesting gets a clear error
@@ -213,7 +222,11 @@ def _validate_json_value(
                 )
                 if path_node.depth > MAX_NESTING_DEPTH:
                     raise ValueError(_too_deep_message(path_node))
-                size += 2 if value_type is list else _check_keys(value, convert, typed)
+                size += (
+                    2
+                    if value_type is list
+                    else _check_keys(value, convert, typed, keys)
+                )
                 stack += _iter_children(value, path_node)
             elif not typed or value_type in _JSON_SCALAR_TYPES:
                 size += _check_scalar(value, value_type, integers)
@@ -295,13 +308,15 @@ def _check_typed_scalar(value: Any, is_argument: bool) -> int:
     raise TypeError(f"is {describe_type(value_type)}: {hint}.")
 
 
-def _check_keys(container: dict[Any, Any], convert: bool, typed: bool) -> int:
+def _check_keys(
+    container: dict[Any, Any], convert: bool, typed: bool, keys: bool
+) -> int:
     """Validate a dict's keys and return the minimum JSON length of its braces, keys and colons."""
     size, converted_keys = 2, set()
     for key in container:
         value_type = _get_json_type(type(key)) if convert else type(key)
         if value_type is not str and value_type is not SafeString:
-            if not convert or not (
+            if not keys or not (
                 value_type in _JSON_SCALAR_TYPES
                 or (typed and typed_json.format_scalar(key))
             ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -42,12 +43,22 @@ class Predecessor(NamedTuple):
     result: Any
 
 
-class _PredecessorWithoutResult(Predecessor):
-    """A predecessor whose third item is a ResultNotStored, which reading `result` raises."""
+@dataclass(frozen=True)
+class _PredecessorWithoutResult:
+    """A stand-in for a Predecessor. Any read of its result raises, even by unpacking."""
 
-    @property
-    def result(self) -> NoReturn:
-        raise self[2]
+    id: int
+    status: str
+    error: ResultNotStored
+
+    def _raise(self) -> NoReturn:
+        self.error.add_note("To ignore the result, read only `.id` and `.status`.")
+        raise self.error
+
+    result, _asdict = property(_raise), _raise
+
+    def __getitem__(self, index: int) -> Any:
+        return getattr(self, Predecessor._fields[index])
 
 
 def get_predecessor_results(
@@ -81,7 +92,8 @@ def get_predecessor_results(
         ):
             if status in UNFINISHED_STATUSES:
                 raise Snooze(_RETRIED_DEPENDENCY_WAIT_SECONDS)
-            result, cls = None, Predecessor
+            result = None
+            cls: type = Predecessor
             if status == Status.SUCCEEDED:
                 try:
                     options, stored = find_task(task), _load_result(rows, job, text)

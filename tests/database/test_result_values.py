@@ -9,8 +9,9 @@ from enum import Enum
 import pytest
 from asgiref.sync import async_to_sync
 
+from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.signals import job_settled
-from django_leasequeue.testing import run_jobs, simulate_crash
+from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import temporary_task
 
 pytestmark = pytest.mark.django_db
@@ -35,16 +36,10 @@ def run(function, **options):
         (({date(2049, 1, 31): {7: Decimal(2)}},), [{"2049-01-31": {"7": Decimal(2)}}]),
     ],
 )
-def test_keys_become_strings_in_results_and_in_every_run_of_a_step(value, expected):
-    seen = []
-
-    def work(context):
-        seen.append(context.step("count", lambda: value))
-        return value
-
-    with simulate_crash():
-        job = run(work, takes_context=True)
-    assert [*seen, job.wait(0)] == [expected] * 3
+def test_keys_become_strings_in_a_result_but_fail_a_step(value, expected):
+    assert run(lambda: value).wait(0) == expected
+    with pytest.raises(JobFailed, match="keys must be strings"):
+        run(lambda context: context.step("count", lambda: value), takes_context=True)
 
 
 def test_annotated_enum_is_stored_under_an_integer_key():

@@ -114,7 +114,8 @@ def serialize_result(job: ClaimedJob, name: str, value: Any) -> SerializedResult
     """Serialize a step's result, or raise TypeError or ValueError.
 
     If the result had to be converted for JSON, the task gets the converted form. It then
-    sees the same value now as when a retry loads it.
+    sees the same value now as when a retry loads it. Keys aren't converted, since the
+    task would look them up in vain.
     """
     if objects.is_dispatch_result(value):
         description = objects.Describer(inf).describe(value)
