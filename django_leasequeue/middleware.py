@@ -1,11 +1,14 @@
 """Optional Django middleware that records in each job which request dispatched it."""
 
+import re
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 
 from django_leasequeue import origins
 from django_leasequeue.private_api.framework import get_loaded_user
+
+_SECRET_NAME = re.compile("token|key|secret|password|signature")
 
 
 class DispatchedByMiddleware:
@@ -37,7 +40,11 @@ class DispatchedByMiddleware:
 
 def of_request(request: Any) -> str:
     """Describe a request for `job.dispatched_by`, such as "ann: POST /orders/7/"."""
-    method_and_path = f"{request.method} {request.path}"
+    path, match = request.path, getattr(request, "resolver_match", None)
+    for name, value in match.kwargs.items() if match else ():
+        if value and _SECRET_NAME.search(name):
+            path = path.replace(str(value), "[hidden]")
+    method_and_path = f"{request.method} {path}"
     user = get_loaded_user(request)
     if user is None or not user.is_authenticated:
         return method_and_path

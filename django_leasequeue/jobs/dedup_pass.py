@@ -228,6 +228,8 @@ class DedupDispatchAttempt:
             holder = holders[key]
             action = duplicates.get_duplicate_action(prepared, holder)
             results.append((holder, action.outcome))
+            if action.outcome in (DispatchOutcome.SKIPPED, DispatchOutcome.EXTENDED):
+                duplicates.warn_about_skipped_duplicate(prepared, holder)
             if not action.columns:
                 (skipped_unlocked if key in unlocked else skipped_locked)[holder] += 1
             elif key in unlocked:

@@ -27,6 +27,7 @@ from django_leasequeue.dedup import (
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred_writes, expiry, row_updates
+from django_leasequeue.jobs.action_log import logger
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import FINAL, Blocked, Status
@@ -351,10 +352,12 @@ def _warn_about_ignored_options(
     values, cures = prepared.values, {}
     group = values.get("group", holder.group)
     if group != holder.group and not _is_sent_by_celery(prepared, holder):
-        cures["group"] = "Make the group part of the dedup id."
+        cures["group"] = (
+            "Make the group part of the dedup id, or use meta for a mere label."
+        )
     if _has_other_predecessors(prepared, holder):
         cures["after or after_group"] = "Use supersedes=True instead of a dedup id."
-    if not prepared.required_dedup.replace:
+    if outcome is DispatchOutcome.RERUN and not prepared.required_dedup.replace:
         for name in _get_changed_options(prepared, holder):
             cures[name] = "Add replace=True to the Dedup."
     elif outcome is DispatchOutcome.RERUN:
@@ -369,6 +372,22 @@ def _warn_about_ignored_options(
         warn_at_caller(
             f"A duplicate dispatch of {holder.task!r} ignores its {name}, because the "
             f"existing job keeps its own. {cure}"
+        )
+
+
+def warn_about_skipped_duplicate(prepared: PreparedJob, holder: Job) -> None:
+    """Warn if an unfinished job lacks a skipped duplicate's group, predecessors or arguments."""
+    if holder.status in FINAL or prepared.schedule_columns:
+        return
+    _warn_about_ignored_options(prepared, holder, DispatchOutcome.SKIPPED)
+    arguments = prepared.values["args"], prepared.values["kwargs"]
+    if prepared.required_dedup.replace and arguments != (holder.args, holder.kwargs):
+        # This depends on timing, so it belongs in production's log.
+        logger.warning(
+            "Job %s (%s) is already running, so a duplicate's new arguments were dropped. "
+            "Add rerun=True to the Dedup to run them afterwards.",
+            holder.pk,
+            holder.task,
         )
 
 

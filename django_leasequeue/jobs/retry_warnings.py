@@ -1,11 +1,11 @@
-"""Find the jobs that a bulk retry probably includes by mistake."""
+"""Find the jobs that a retry probably includes by mistake."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models import F, OuterRef, Q, QuerySet, Subquery
 
 from django_leasequeue import db
 from django_leasequeue.caller_warnings import describe_jobs
@@ -14,6 +14,8 @@ from django_leasequeue.jobs import events
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import Status
+from django_leasequeue.steps.lookups import get_step_queryset
+from django_leasequeue.workflows.dependencies import get_group_wait_queryset
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -57,9 +59,48 @@ def find_outdated_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
     return outdated
 
 
-def get_retry_warnings(selection: JobSelection, outdated: bool | None) -> list[str]:
-    """Return warnings about succeeded and outdated jobs that the caller hasn't asked for."""
+def get_restart_warnings(
+    rows: QuerySet[Job], ids: Iterable[int], resume_call: str
+) -> list[str]:
+    """Return warnings about unsuccessful jobs that would lose their steps or their wait."""
+    steps = get_step_queryset(rows).filter(round=F("job__round"), attempt__gt=0)
+    # A cancelled job keeps its GroupWait row until the group has finished.
+    waits = get_group_wait_queryset(rows).exclude(group="")
+    repeated, early = set[int](), set[int]()
+    for batch in sorted_id_batches(ids):
+        ended = db.filter_by_ids(
+            rows, batch, status__in=[Status.FAILED, Status.CANCELLED]
+        )
+        selected = Q(job_id__in=list(ended.order_by().values_list("pk", flat=True)))
+        repeated.update(
+            steps.filter(selected)
+            .order_by()
+            .values_list("job_id", flat=True)
+            .distinct()
+        )
+        early.update(waits.filter(selected).values_list("job_id", flat=True))
     messages = []
+    if repeated:
+        messages.append(
+            f"The retry repeats the completed steps, loops and waits of {describe_jobs(repeated)}. "
+            f"To continue a failed job instead, use {resume_call}."
+        )
+    if early:
+        messages.append(
+            f"The retry ignores the after_group of {describe_jobs(early)}. To wait for the "
+            "group, dispatch a new job instead."
+        )
+    return messages
+
+
+def get_retry_warnings(selection: JobSelection, outdated: bool | None) -> list[str]:
+    """Return warnings about work that the caller may not mean to run."""
+    messages = [
+        f"{message} Pass warn=False if you mean to start over now."
+        for message in get_restart_warnings(
+            selection.rows, selection.ids, "resume(keep_steps=True)"
+        )
+    ]
     unnamed = set(selection.ids) - selection.get_named_ids()
     succeeded = unnamed.intersection(selection.succeeded_ids)
     if succeeded and not selection.asks_for_status(Status.SUCCEEDED):

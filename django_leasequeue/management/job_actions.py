@@ -16,7 +16,10 @@ from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.change import ChangeRequest, get_change_error
-from django_leasequeue.jobs.retry_warnings import find_outdated_jobs
+from django_leasequeue.jobs.retry_warnings import (
+    find_outdated_jobs,
+    get_restart_warnings,
+)
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
@@ -200,6 +203,13 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         options["let_expire"] = True
     if action is actions.RETRY and not context.arguments["outdated"]:
         _omit_or_report_outdated_jobs(context, selected)
+    if action is actions.RETRY:
+        options["warn"] = False
+        if not context.is_quiet:
+            for text in get_restart_warnings(
+                context.jobs, selected, "'jobs resume --keep-steps'"
+            ):
+                context.stderr.write_text(text)
     if selected and not _ask_for_confirmation(context, action, selected):
         return "Nothing was changed."
     ids_by_outcome: dict[str, set[int]] = {

@@ -224,7 +224,15 @@ def _create_or_update_schedule(
         recurrence = cron(flags.pop("cron"), **flags)
     else:
         recurrence = every(seconds=flags.pop("every"), **flags)
+    previous = rows.filter(name=name).first()
     schedule = rows._put_without_warnings(name, task, recurrence, **options)
+    if previous and (
+        reset := _find_reset_options(previous, schedule, {*flags, *options})
+    ):
+        context.stderr.write_text(
+            f"Warning: these omitted options were reset: {', '.join(reset)}. To keep them, "
+            "repeat the command with all options."
+        )
     _print_warnings(context, [schedule])
     next_tick = _format_time(schedule.next_tick) or f"none, it is {schedule.state}"
     bounds = "".join(
@@ -237,6 +245,18 @@ def _create_or_update_schedule(
         f"Schedule {name!r} was saved.{bounds} Next tick: {next_tick}.",
         _schedule_as_dict(schedule),
     )
+
+
+def _find_reset_options(old: Schedule, new: Schedule, given: set[str]) -> list[str]:
+    """Return the names of the options that have changed without being given."""
+    columns = ["args", "kwargs", "missed", "cap", "overlap", "limit"]
+    columns += ["starts_at", "ends_at", *(["tz"] if old.kind == new.kind else [])]
+    changed = {
+        name.removesuffix("_at")
+        for name in columns
+        if getattr(old, name) != getattr(new, name)
+    }
+    return sorted({*changed, *(old.options or ())} - {*given, *new.options})
 
 
 def _pause_resume_or_remove_schedule(

@@ -266,7 +266,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         return await sync_to_async(self.cancel)()
 
     @queryset_only
-    def retry(self, *, outdated: bool | None = None) -> RetryResult:
+    def retry(self, *, outdated: bool | None = None, warn: bool = True) -> RetryResult:
         """Retry the finished jobs in this queryset, by making them pending and due now.
 
         Their attempts, steps, results and progress are reset, but their errors are
@@ -276,7 +276,8 @@ class JobQuerySet(WorkerQuerySetMethods):
 
         `outdated` is whether to include jobs that expired or were replaced by a newer job.
         By default they are retried after a RuntimeWarning. So are succeeded jobs, unless
-        the filter names their status. A job that is selected by its id causes no warning.
+        the filter names their status. A job that is selected by its id causes a warning only
+        if it loses steps or its wait for a group. `warn=False` turns all warnings off.
 
         Returns a RetryResult that lists the retried jobs, and the skipped ones by
         reason. Available only on a queryset.
@@ -285,20 +286,24 @@ class JobQuerySet(WorkerQuerySetMethods):
         rows stay locked until it ends, and a rollback undoes the retry. Transient
         database errors are retried for 10 s, and then raised.
         """
-        selection, warnings = self._plan_retry(outdated)
+        selection, warnings = self._plan_retry(outdated, warn)
         for message in warnings:
             warn_at_caller(message)
         return self._retry(selection)
 
     @queryset_only
-    async def aretry(self, *, outdated: bool | None = None) -> RetryResult:
+    async def aretry(
+        self, *, outdated: bool | None = None, warn: bool = True
+    ) -> RetryResult:
         """See retry()."""
-        selection, warnings = await sync_to_async(self._plan_retry)(outdated)
+        selection, warnings = await sync_to_async(self._plan_retry)(outdated, warn)
         for message in warnings:
             warn_at_caller(message)
         return await sync_to_async(self._retry)(selection)
 
-    def _plan_retry(self, outdated: bool | None) -> tuple[JobSelection, list[str]]:
+    def _plan_retry(
+        self, outdated: bool | None, warn: bool
+    ) -> tuple[JobSelection, list[str]]:
         """Return the jobs to retry, and the warnings to issue in the caller's thread."""
         if outdated is not None:
             check_boolean("outdated", outdated)
@@ -306,7 +311,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         if outdated is False:
             omitted = find_outdated_jobs(selection.rows, selection.ids)
             selection.ids = [pk for pk in selection.ids if pk not in omitted]
-        return selection, get_retry_warnings(selection, outdated)
+        return selection, get_retry_warnings(selection, outdated) if warn else []
 
     def _retry(self, selection: JobSelection) -> RetryResult:
         followers: set[int] = set()

@@ -411,19 +411,21 @@ class Job(models.Model):
         return await sync_to_async(self.cancel)()
 
     @alters_data
-    def retry(self) -> None:
+    def retry(self, *, warn: bool = True) -> None:
         """Manually retry the finished job, with its attempts reset. See `JobQuerySet.retry`.
 
         Raises RetryRefused, with the reason, if the job can't be retried. Refreshes the
         instance, unless a worker has already run and removed the job.
         """
-        self._get_single_job_queryset().retry().check(self.pk)
+        self._get_single_job_queryset().retry(warn=warn).check(self.pk)
         self._refresh_if_exists()
 
     @alters_data
-    async def aretry(self) -> None:
+    async def aretry(self, *, warn: bool = True) -> None:
         """See retry()."""
-        await sync_to_async(self.retry)()
+        job_row = await sync_to_async(self._get_single_job_queryset)()
+        (await job_row.aretry(warn=warn)).check(self.pk)
+        await sync_to_async(self._refresh_if_exists)()
 
     @alters_data
     def resume(self, *, keep_steps: bool | None = None) -> ResumeResult:

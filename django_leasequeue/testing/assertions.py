@@ -11,6 +11,7 @@ from django.db import connections, models, router
 from django.test import TestCase
 
 from django_leasequeue import routing
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.jobs.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import get_result_or_raise
@@ -188,7 +189,14 @@ def assert_idempotent(
         with simulate_crash(after="run", task=task):
             worker.run(worker.claim(pk))
         after_first_run = _take_database_snapshot(ignored)
+        dispatched = Job.objects.using(alias).filter(pk__gt=pk)
+        first_count = dispatched.count()
         outcome = worker.run(worker.claim(pk))
+    if 0 < first_count < dispatched.count() and Job._meta.label not in ignored:
+        warn_at_caller(
+            f"A second run of {options.name} dispatched jobs again. Dispatch in a step or with "
+            "a dedup id, or pass ignore=['leasequeue.Job'] if that does no harm."
+        )
     if isinstance(outcome, Snoozed) and outcome.signal is not None:
         raise AssertionError(
             f"{options.name} waits for a signal. Pass signals={{{outcome.signal!r}: value}}."

@@ -182,6 +182,7 @@ def test_many_groups_are_checked_in_batches(monkeypatch):
     assert all(is_unblocked(dispatch.job) for dispatch in jobs)
 
 
+@pytest.mark.filterwarnings("ignore:A duplicate dispatch")
 def test_skipped_dispatch_does_not_add_wait():
     create_member()
     job = add.using(dedup="k").dispatch(1, 2).job
@@ -197,7 +198,7 @@ def test_cancelled_job_no_longer_waits_after_manual_retry():
     other, job = create_member(), dispatch_after_group()
     Job.objects.filter(pk=job.pk).cancel()
     assert row(job)["blocked"] == 0
-    Job.objects.filter(pk=job.pk).retry()
+    Job.objects.filter(pk=job.pk).retry(warn=False)
     assert ids(claim()) == [other.pk, job.pk]
     Job.objects.filter(pk=other.pk).delete()
     assert check_groups() == DependencyCheckResult(0, has_waiting_jobs=False)

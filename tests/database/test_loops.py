@@ -277,7 +277,8 @@ def test_manual_retry_starts_over():
 )
 def test_position_is_not_applied_to_other_items(first, second):
     def loop(context):
-        list(context.each("items", second if context.redelivered else first))
+        for _ in context.each("items", second if context.redelivered else first):
+            pass
 
     create_rows("ab")
     with (
@@ -319,15 +320,15 @@ def take_next_item_in_a_transaction(context):
 
 
 def use_a_name_twice(context):
-    return [list(context.each("a", [1])) for _ in "ab"]
+    return [all(context.each("a", [1])) for _ in "ab"]
 
 
 def use_empty_batches(context):
-    return list(context.each("a", [1], batch_size=0))
+    return all(context.each("a", [1], batch_size=0))
 
 
 async def block_the_event_loop(context):
-    return list(context.each("a", [1]))
+    return all(context.each("a", [1]))
 
 
 @pytest.mark.parametrize(

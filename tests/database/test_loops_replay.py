@@ -237,7 +237,7 @@ def test_job_fails_if_a_deleted_row_could_change_its_path(chunk_size):
 def test_shifted_objects_fail_the_job():
     def close_days(context):
         days = [SimpleNamespace(day=context.fence[1] + n) for n in range(3)]
-        list(context.each("days", days))
+        all(context.each("days", days))
 
     with (
         simulate_shutdown(after="days"),

@@ -21,7 +21,7 @@ CALLS = {
     "sleep": lambda context: context.sleep("shared", 1),
     "wait": lambda context: context.wait_for("shared", 1),
     "wait that times out": lambda context: context.wait_for("unanswered", 1),
-    "loop": lambda context: list(context.each("shared", [1])),
+    "loop": lambda context: all(context.each("shared", [1])),
 }
 
 
@@ -108,7 +108,7 @@ class TestTwoPlaces:
 
         def new(context):
             context.step("a", int)
-            list(context.each("a", [1]))
+            all(context.each("a", [1]))
             context.sleep("pause", 60)
             second(context, "b", pytest.fail)
 
@@ -187,7 +187,7 @@ def test_skipping_takes_the_same_statements_for_any_number_of_records():
             for n in range(polls):
                 assert context.step(f"poll:{n}", int, n) == n
                 context.sleep(f"pause:{n}", 0)
-                list(context.each(f"rows:{n}", [1]))
+                all(context.each(f"rows:{n}", [1]))
             context.sleep("last", 60)
 
         with job_of(poll):

@@ -141,7 +141,7 @@ def test_only_unreceived_signals_outlast_their_round(order_task, command):
     job.signal("refund")
     job.cancel()
     assert "unfinished when the job ended" in command("show", job.pk).out
-    job.retry()
+    job.retry(warn=False)
     Job.objects.filter(pk=job.pk).change(delay=60)
     assert get_kinds(job) == ["due_later", "signal_stored"]
     assert command("list", "--json").json[0]["state"] == "scheduled"

@@ -765,6 +765,7 @@ def test_each_check_id_has_a_test_named_after_it():
             ROOT / "tests/unit/test_conf.py",
             ROOT / "tests/database/test_checks.py",
             ROOT / "tests/database/test_connection_limit.py",
+            ROOT / "tests/database/test_lost_work_warnings.py",
             ROOT / "tests/database/test_routing.py",
             ROOT / "tests/database/test_statement_timeout.py",
             ROOT / "tests/database/test_schedule_checks.py",

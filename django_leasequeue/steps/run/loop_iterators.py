@@ -11,6 +11,7 @@ from collections.abc import Coroutine
 from types import CodeType, FrameType
 from typing import Any, Self
 
+from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.steps.run import frames
 from django_leasequeue.steps.run.generators import (
     WaitGenerator,
@@ -64,6 +65,14 @@ class LoopIterator(_BaseIterator):
 
     def __iter__(self) -> Self:
         return self
+
+    def __length_hint__(self) -> int:
+        # list(), tuple() and sorted() call this before they read all items.
+        warn_at_caller(
+            "Collecting the items of context.each() marks them all as done, so an interrupted "
+            "job loses them. Loop over each() itself, with chunk_size if you need lists."
+        )
+        return 0
 
     def __next__(self) -> Any:
         self._note_caller(sys._getframe(1))

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any
 
 from django.core.signals import setting_changed
+from django.db import DatabaseError
 from django.dispatch import receiver
 
 from django_leasequeue import hooks
@@ -153,6 +154,11 @@ class MiddlewareStack:
         if error is self.task_error:
             return  # Middleware may re-raise the task's own exception.
         text = ": the middleware %s raised %s, which does not affect the run."
+        if isinstance(error, DatabaseError):
+            text += (
+                " But if the middleware wraps the task in a transaction, the task's writes "
+                "may be lost. Use atomic=True for that."
+            )
         job, error_name = self._job, type(error).__name__
         redacted_error = redact_error(job, error)
         log_job_message(

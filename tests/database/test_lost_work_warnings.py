@@ -1,0 +1,167 @@
+"""Calls that would repeat, drop or reveal work say so, and name the cure."""
+
+from contextlib import contextmanager
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.management import call_command
+from django.db import IntegrityError, transaction
+from django.urls import resolve
+
+from django_leasequeue import Dedup, every
+from django_leasequeue.backoff import Fixed
+from django_leasequeue.checks.tasks import check_late_retries
+from django_leasequeue.middleware import of_request
+from django_leasequeue.models import Job, Schedule
+from django_leasequeue.testing import assert_idempotent, run_jobs
+from tests.support.job_rows import claim, row, temporary_task
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture
+def half_done():
+    def work(context):
+        context.step("charge", int)
+        raise OSError
+
+    with temporary_task(work, takes_context=True) as task:
+        job, _ = task.dispatch()
+        run_jobs(raises=False)
+        yield job
+
+
+def test_retry_warns_before_it_discards_steps(half_done):
+    for retry in (
+        half_done.retry,
+        async_to_sync(half_done.aretry),
+        Job.objects.all().retry,
+    ):
+        with pytest.raises(RuntimeWarning, match="keep_steps=True"):
+            retry()
+    half_done.retry(warn=False)
+    half_done.cancel()
+    half_done.retry()  # The steps belong to an earlier round.
+
+
+def test_retry_command_reports_discarded_steps(half_done, capsys):
+    call_command("jobs", "retry", half_done.pk, "--yes")
+    assert "--keep-steps" in capsys.readouterr().err
+
+
+def test_retry_warns_before_it_ends_the_wait_for_a_group():
+    add.using(group="g").dispatch(1, 1)
+    job, _ = add.using(after_group="g").dispatch(2, 2)
+    job.cancel()
+    with pytest.raises(RuntimeWarning, match="ignores the after_group"):
+        job.retry()
+
+
+@pytest.mark.parametrize("option", ["group", "after", "after_group"])
+def test_skipped_duplicate_warns_about_another_workflow(option):
+    jobs = [add.using(group=group).dispatch(1, 1).job for group in "ab"]
+    first, second = (
+        add.using(dedup="id", **{option: value})
+        for value in (jobs if option == "after" else "ab")
+    )
+    Job.objects.dispatch_many([first.spec(1, 1), first.spec(1, 1)])
+    job, _ = first.dispatch(1, 1)
+    before = row(job)
+    with transaction.atomic(), pytest.raises(RuntimeWarning, match=option):
+        second.dispatch(1, 1)
+    assert row(job) == before
+
+
+def test_schedule_skips_an_overlap_without_a_warning():
+    for group in "ab":
+        Schedule.objects.put("s", add, every(hours=1), args=[1, 1], group=group)
+        [(_, outcome)] = Schedule.objects.all().run_now()
+    assert outcome == "skipped"
+
+
+def test_arguments_that_a_running_job_drops_are_logged(caplog):
+    newest = add.using(dedup=Dedup("id", replace=True))
+    newest.dispatch(1, 1)
+    claim()
+    newest.dispatch(1, 1)
+    assert "rerun=True" not in caplog.text
+    newest.dispatch(2, 2)
+    assert "rerun=True" in caplog.text
+
+
+def test_put_command_names_the_options_that_it_resets(capsys):
+    def put(*flags):
+        call_command(
+            "jobs",
+            "schedules",
+            "put",
+            "s",
+            f"--task={add.name}",
+            "--args=[1, 2]",
+            *flags,
+        )
+        return capsys.readouterr().err
+
+    assert not put("--every=1h")
+    assert not put("--cron=0 7 * * *")
+    assert not put("--every=2h")
+    assert not put(
+        "--cron=0 7 * * *", "--tz=Asia/Tokyo", '--options={"queue": "mail", "limit": 3}'
+    )
+    assert "reset: limit, queue, tz." in put("--cron=0 8 * * *")
+
+
+@pytest.mark.parametrize("attempts, is_late", [(3, False), (4, True)])
+def test_w213_reports_retries_beyond_the_expiry(attempts, is_late):
+    with temporary_task(
+        lambda: None, expires=150, backoff=Fixed(60), max_attempts=attempts
+    ) as task:
+        ids = [
+            message.id for message in check_late_retries() if task.name in message.msg
+        ]
+    assert ids == ["leasequeue.W213"] * is_late
+
+
+@contextmanager
+def failing_commit(context):
+    yield
+    raise IntegrityError
+
+
+def test_database_error_in_middleware_points_to_atomic_tasks(settings, caplog):
+    settings.LEASEQUEUE = {
+        **settings.LEASEQUEUE,
+        "MIDDLEWARE": [f"{__name__}.failing_commit"],
+    }
+    add.dispatch(1, 1)
+    run_jobs()
+    assert "atomic=True" in caplog.text
+
+
+@pytest.mark.parametrize("collect", [list, sorted])
+def test_collecting_a_loop_warns(collect):
+    with temporary_task(
+        lambda context: collect(context.each("n", [1, 2])), takes_context=True
+    ) as task:
+        job, _ = task.dispatch()
+        with pytest.warns(RuntimeWarning, match="chunk_size"):
+            run_jobs()
+        assert job.wait() == [1, 2]
+
+
+def test_assert_idempotent_warns_about_a_repeated_dispatch():
+    def work(dedup):
+        add.using(dedup=dedup).dispatch(1, 1)
+
+    with temporary_task(work) as task:
+        assert_idempotent(task, ["id"])
+        assert_idempotent(task, [None], ignore=["leasequeue.Job"])
+        with pytest.warns(RuntimeWarning, match="dispatched jobs again"):
+            assert_idempotent(task, [None])
+
+
+def test_token_in_a_path_is_hidden(rf):
+    request = rf.post("/reset/MQ/c3x-81f0/")
+    request.resolver_match = resolve(request.path, "django.contrib.auth.urls")
+    assert of_request(request) == "POST /reset/MQ/[hidden]/"
