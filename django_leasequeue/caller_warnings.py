@@ -11,7 +11,7 @@ def warn_at_caller(message: str) -> None:
     frame: FrameType | None = sys._getframe()
     stacklevel = 1
     while frame and frame.f_globals.get("__name__", "").startswith(
-        ("django_leasequeue.", "django.", "django_tasks.")
+        ("django_leasequeue.", "django.", "django_tasks.", "contextlib")
     ):
         frame, stacklevel = frame.f_back, stacklevel + 1
     warnings.warn(message, RuntimeWarning, stacklevel=stacklevel)

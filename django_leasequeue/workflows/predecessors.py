@@ -57,7 +57,9 @@ class _PredecessorWithoutResult:
 
     result, _asdict = property(_raise), _raise
 
-    def __getitem__(self, index: int) -> Any:
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return tuple(getattr(self, name) for name in Predecessor._fields[index])
         return getattr(self, Predecessor._fields[index])
 
 

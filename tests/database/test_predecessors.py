@@ -104,7 +104,7 @@ def test_unstored_result_raises_only_when_it_is_read():
         run_jobs()
     dropped, stored = get_predecessor_results(Job.objects.all(), follower.pk)
     assert (dropped.id, dropped.status, stored.result) == (jobs[0].pk, "succeeded", 3)
-    assert dropped[1] == "succeeded"
+    assert dropped[:2] == (dropped[0], "succeeded")
     for read in (lambda p: p.result, lambda p: p[-1], lambda p: p._asdict(), tuple):
         with pytest.raises(ResultNotStored, match="of type set"):
             read(dropped)

@@ -172,8 +172,9 @@ def test_warning_if_writes_have_to_be_undone():
             suppress_integrity_error()
 
     register_task(work).dispatch()
-    with pytest.warns(RuntimeWarning, match="TransactionTestCase"):
+    with pytest.warns(RuntimeWarning, match="TransactionTestCase") as caught:
         run_jobs()
+    assert caught[0].filename == __file__
     assert not Effect.objects.exists()
 
 
