@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
 from django_leasequeue import user_code
@@ -33,6 +34,11 @@ task_module_import_hooks: list[Callable[[ModuleType], None]] = []
 # even outside a `tasks` module.
 modules_imported_during_setup: set[str] = set()
 _tasks_by_name: dict[str, TaskOptions] = {}
+
+NO_TASKS_MESSAGE = (
+    "No tasks were found. Workers look for functions with @task in the 'tasks' module of "
+    "each app in INSTALLED_APPS, and in the modules that LEASEQUEUE['TASK_MODULES'] lists."
+)
 
 
 def register(options: TaskOptions) -> None:
@@ -253,9 +259,16 @@ def get_declared_schedules() -> dict[str, tuple[TaskOptions, Recurrence]]:
     }
 
 
-def load_tasks() -> list[str]:
-    """Import all task modules for a worker, and return the task names."""
+def load_tasks(using: str) -> list[str]:
+    """Import all task modules for a worker of this database, and return the task names.
+
+    Raise ImproperlyConfigured if there are jobs but no tasks, since the worker would fail
+    the jobs. A project that has neither may not have written its first task yet.
+    """
     autodiscover()
+    jobs = apps.get_model("leasequeue", "Job").objects.using(using)
+    if not _tasks_by_name and jobs.exists():
+        raise ImproperlyConfigured(NO_TASKS_MESSAGE)
     return get_task_names()
 
 

@@ -123,7 +123,7 @@ class InProcessWorker:
         with handle_stop_signals(
             create_stop_signal_handler(self.stop)
         ) as reinstall_handlers:
-            tasks = registry.load_tasks()
+            tasks = registry.load_tasks(self._options.database)
             middleware.load_middleware()
             reinstall_handlers()
             if self._heartbeat is not None:

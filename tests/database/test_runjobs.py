@@ -16,6 +16,7 @@ from unittest import mock
 
 import pytest
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
@@ -223,14 +224,22 @@ def test_draining_only_unknown_queues_is_an_error(capsys, settings):
 
 @every_database
 @pytest.mark.parametrize("skip_checks", [False, True])
-def test_worker_without_tasks_starts_with_a_warning(monkeypatch, caplog, skip_checks):
+def test_worker_without_tasks_starts_only_without_jobs(
+    monkeypatch, caplog, skip_checks
+):
     monkeypatch.setattr(registry, "autodiscover", lambda: None)
     with (
         mock.patch.dict(registry._tasks_by_name, clear=True),
         mock.patch.object(runjobs.Command, "check"),
     ):
         call_command("runjobs", "--in-process", "--drain", skip_checks=skip_checks)
-    assert "No tasks were found" in caplog.text
+        assert "No tasks were found" in caplog.text
+        JobFactory()
+        with pytest.raises(CommandError, match="No tasks were found"):
+            call_command("runjobs", "--in-process", "--drain", skip_checks=skip_checks)
+        with pytest.raises(ImproperlyConfigured, match="No tasks were found"):
+            InProcessWorker(options(), DrainProgress()).run()
+    assert Job.objects.get().claims == 0
 
 
 @every_database
@@ -653,7 +662,7 @@ def test_in_process_stop_does_not_wait_for_blocked_loop(monkeypatch):
 def test_in_process_handles_sigterm_ignored_by_task_module(monkeypatch):
     """A worker started by run_job() may be the first to import the task module."""
 
-    def load():
+    def load(using):
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         return []
 

@@ -387,12 +387,8 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
     try:
         # Fail now if the tasks are misconfigured. Otherwise, each child process would
         # crash on the same error and be restarted endlessly.
-        if not registry.load_tasks():
-            logger.warning(
-                "No tasks were found, so this worker can't run the jobs that it claims. Workers "
-                "look for functions with @task in the 'tasks' module of each app in "
-                "INSTALLED_APPS, and in the modules that LEASEQUEUE['TASK_MODULES'] lists."
-            )
+        if not registry.load_tasks(options.database):
+            logger.warning(registry.NO_TASKS_MESSAGE)
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     except Exception:

@@ -131,7 +131,7 @@ def _run_worker(
         generate_worker_name,
     )
 
-    tasks = registry.load_tasks()
+    tasks = registry.load_tasks(options.database)
     middleware.load_middleware()
     # Install the SIGTERM handler again, since importing the project's code may have replaced it.
     _install_sigterm_handler(stop)
