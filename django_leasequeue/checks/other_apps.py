@@ -6,7 +6,7 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, register
-from django.db.models import CASCADE, ForeignKey
+from django.db import models
 from django.utils.module_loading import import_string
 
 from django_leasequeue.checks import make_check_message
@@ -83,19 +83,18 @@ def check_celery_bridge_is_installed(**kwargs: Any) -> list[CheckMessage]:
 @register("leasequeue")
 def check_cascading_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
     """Warn about foreign keys through which pruning would delete a project's rows."""
+    # Django 6.1 added DB_CASCADE.
+    cascades = (models.CASCADE, getattr(models, "DB_CASCADE", None))
     return [
         make_check_message(
             "W305",
-            f"{field} has on_delete=CASCADE, so pruning a job deletes its {model.__name__} too.",
-            "Use SET_NULL. If the row should go with its job, add 'leasequeue.W305' to "
-            "SILENCED_SYSTEM_CHECKS.",
+            f"{relation.field} cascades, so pruning a job deletes its {meta.object_name} too.",
+            "Use on_delete=SET_NULL. Silence this check if the row should go with its job.",
         )
-        for model in apps.get_models()
-        if model._meta.app_label != Job._meta.app_label and not model._meta.proxy
-        for field in model._meta.get_fields(include_parents=False)
-        if isinstance(field, ForeignKey)
-        and field.related_model is Job
-        and field.remote_field.on_delete is CASCADE
+        for relation in Job._meta.get_fields(include_hidden=True)
+        if isinstance(relation, models.ManyToOneRel) and relation.on_delete in cascades
+        if (meta := relation.field.model._meta).app_label != Job._meta.app_label
+        and not meta.auto_created
     ]
 
 

@@ -163,7 +163,12 @@ def test_foreign_key_unknown_to_django_keeps_row(settings):
 
 
 @pytest.mark.parametrize(
-    ("on_delete", "ids"), [(models.CASCADE, ["leasequeue.W305"]), (models.SET_NULL, [])]
+    ("on_delete", "ids"),
+    [
+        (models.CASCADE, ["leasequeue.W305"]),
+        (getattr(models, "DB_CASCADE", models.CASCADE), ["leasequeue.W305"]),
+        (models.SET_NULL, []),
+    ],
 )
 def test_cascading_foreign_key_is_reported(on_delete, ids):
     with model_with_job_fk(on_delete, null=True):
