@@ -38,17 +38,8 @@ def check_boolean(label: str, value: Any) -> None:
 
     Flags often come from the environment, where "False" would count as true.
     """
-    if isinstance(value, str) and value.lower() in (
-        "",
-        "1",
-        "on",
-        "t",
-        "true",
-        "y",
-        "yes",
-    ):
-        return
-    if value not in (True, False, None):
+    accepted = (True, False, None, "", "1", "on", "t", "true", "y", "yes")
+    if (value.lower() if isinstance(value, str) else value) not in accepted:
         raise TypeError(f"{label} must be True or False, not {value!r}.")
 
 

@@ -398,10 +398,8 @@ class DjangoTaskAdapter:
         values = task_backends.settings[alias].get("OPTIONS", {})
         cached = self._options_by_alias.get(alias)
         if cached is None or cached[0] != values:
-            cached = self._options_by_alias[alias] = (
-                values,
-                self._build_options(alias, values),
-            )
+            cached = values, self._build_options(alias, values)
+            self._options_by_alias[alias] = cached
         return cached[1]
 
     def _build_options(self, alias: str, values: Any) -> TaskOptions | None:

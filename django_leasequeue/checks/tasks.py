@@ -261,16 +261,10 @@ def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
     with contextlib.suppress(ImproperlyConfigured):
         scopes = {None: get_raw_settings(), **get_raw_queue_settings()}
         for queue, values in scopes.items():
-            chosen = {
-                _has_chosen_attempts(task)
-                for task in tasks
-                if queue in (None, task.queue)
-            }
-            if (
-                chosen == {False}
-                and "BACKOFF" in values
-                and "MAX_ATTEMPTS" not in values
-            ):
+            affected = [task for task in tasks if queue in (None, task.queue)]
+            if not affected or any(map(_has_chosen_attempts, affected)):
+                continue
+            if "BACKOFF" in values and "MAX_ATTEMPTS" not in values:
                 scope = "LEASEQUEUE" if queue is None else f"The queue {queue!r}"
                 message = f"{scope} has a BACKOFF, but its tasks have only one attempt."
                 hint = "Set MAX_ATTEMPTS beside it: to 1 if your dispatches set max_attempts."

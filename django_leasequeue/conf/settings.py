@@ -314,8 +314,7 @@ SETTINGS: dict[str, Setting] = {
     # before it evicts the pods of an unreachable node. Workers renew a lease after each
     # third of this time, so one failed renewal does no harm.
     #
-    # The minimum is low so that tests can let leases expire. Below one second, a busy
-    # machine would lose leases even with timely renewals, and jobs would run twice.
+    # The minimum is low so that tests can let leases expire.
     "LEASE": DurationSetting(300.0, minimum=0.01),
     # A worker stops updating a job this long before its lease expires. The default, a
     # tenth of the default lease, gives the last write time to arrive and commit. It

@@ -117,9 +117,8 @@ def _is_safe_as_seconds(text: str, flag: str) -> bool:
     A script that computes its seconds can arrive at any number. But a date that is misread
     in --until or --older-than would select nearly every job, as would a long one in --since.
     """
-    return flag in ("--delay", "--since") and len(text.partition(".")[0]) < len(
-        "YYYYMMDD"
-    )
+    is_short = len(text.partition(".")[0]) < len("YYYYMMDD")
+    return is_short and flag in ("--delay", "--since")
 
 
 def _parse_timedelta(text: str) -> timedelta:

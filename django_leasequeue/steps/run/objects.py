@@ -87,12 +87,8 @@ class Describer:
                 return ["parent", errors.index(id(value))]
             classes = [_get_path(base) for base in kind.__mro__]
             state = {name: describe(part) for name, part in _get_state(value).items()}
-            general = [
-                "exception",
-                classes,
-                safe_str(value)[:MAX_MESSAGE_LENGTH],
-                state,
-            ]
+            message = safe_str(value)[:MAX_MESSAGE_LENGTH]
+            general = ["exception", classes, message, state]
             if classes[0] == library_errors.PYDANTIC_ERROR:
                 return ["pydantic", value.title, self.describe(value.errors()), general]
             return general
