@@ -305,10 +305,9 @@ class JobQuerySet(WorkerQuerySetMethods):
         self, outdated: bool | None, warn: bool
     ) -> tuple[JobSelection, list[str]]:
         """Return the jobs to retry, and the warnings to issue in the caller's thread."""
-        if outdated is not None:
-            check_boolean("outdated", outdated)
+        check_boolean("outdated", outdated)
         selection = self._cancel_expired_and_select()
-        if outdated is False:
+        if outdated is not None and not outdated:
             omitted = find_outdated_jobs(selection.rows, selection.ids)
             selection.ids = [pk for pk in selection.ids if pk not in omitted]
         return selection, get_retry_warnings(selection, outdated) if warn else []
@@ -418,8 +417,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         reason. Raises the same errors as dispatch(), before anything is written.
         Available only on a queryset.
         """
-        if let_expire is not None:
-            check_boolean("let_expire", let_expire)
+        check_boolean("let_expire", let_expire)
         changes = change.ChangeRequest(
             priority=priority,
             queue=queue,

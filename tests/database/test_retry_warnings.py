@@ -68,14 +68,15 @@ def jobs():
     return [expired.pk, superseded.pk, last_run.pk, replaced.pk], {newest.pk, same.pk}
 
 
-def test_outdated_jobs_are_reported_or_left_out(jobs):
+@pytest.mark.parametrize("no", [False, 0])
+def test_outdated_jobs_are_reported_or_left_out(jobs, no):
     outdated, wanted = jobs
     ended = Job.objects.filter(status__in=["failed", "cancelled"])
     with pytest.raises(RuntimeWarning, match=f"job {outdated[0]} and 3 more"):
         ended.retry()
     with pytest.raises(TypeError):
         ended.retry(outdated="no")
-    assert ended.retry(outdated=False).retried == wanted
+    assert ended.retry(outdated=no).retried == wanted
     Job.objects.get(pk=outdated[0]).retry()
     assert ended.retry(outdated=True).retried == set(outdated[1:3])
 
