@@ -326,7 +326,7 @@ def _get_changed_options(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
 
 
 def _is_sent_by_celery(prepared: PreparedJob, holder: Job) -> bool:
-    """Return whether `group` and `meta` describe a Celery message, not a caller's choice."""
+    """Return whether the Celery bridge, not the caller, chose `group`, `after` and `meta`."""
     groups = prepared.values.get("group"), holder.group
     return any(group and group.startswith(CELERY_PREFIX) for group in groups)
 
@@ -338,9 +338,8 @@ def _has_other_predecessors(prepared: PreparedJob, holder: Job) -> bool:
     rows = get_dependency_queryset(QuerySet(type(holder), using=holder._state.db))
     stored = rows.filter(job_id=holder.pk).values_list("predecessor_id", "group")
     if not stored and holder.blocked == Blocked.AWAITS_JOBS:
-        return (
-            False  # The job belongs to this batch, whose dependencies are stored last.
-        )
+        # The job belongs to this batch, whose dependencies are stored last.
+        return False
     others = {*prepared.dependencies.predecessors}.difference(*stored)
     return any(isinstance(other, int | str) for other in others)
 
@@ -350,17 +349,14 @@ def _warn_about_ignored_options(
 ) -> None:
     """Warn if the job will do a duplicate's work without some of the duplicate's options."""
     values, cures = prepared.values, {}
-    group = values.get("group", holder.group)
-    if group != holder.group and not _is_sent_by_celery(prepared, holder):
-        cures["group"] = (
-            "Make the group part of the dedup id, or use meta for a mere label."
-        )
-    if _has_other_predecessors(prepared, holder):
-        cures["after or after_group"] = "Use supersedes=True instead of a dedup id."
-    if outcome is DispatchOutcome.RERUN and not prepared.required_dedup.replace:
-        for name in _get_changed_options(prepared, holder):
-            cures[name] = "Add replace=True to the Dedup."
-    elif outcome is DispatchOutcome.RERUN:
+    if not _is_sent_by_celery(prepared, holder):
+        if values.get("group", holder.group) != holder.group:
+            cures["group"] = (
+                "Make the group part of the dedup id, or use meta for a mere label."
+            )
+        if _has_other_predecessors(prepared, holder):
+            cures["after or after_group"] = "Use supersedes=True instead of a dedup id."
+    if outcome is DispatchOutcome.RERUN and prepared.required_dedup.replace:
         # A run must free the same slots that it has taken, so its keys can't change.
         keys = {values["concurrency_key"], values.get("share")}
         keys.update(limit.key for limit in parse_limits(prepared.limits))

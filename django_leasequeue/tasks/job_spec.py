@@ -262,12 +262,12 @@ class PreparedJob:
         return None if self.dedup is None else (self.values["queue"], self.dedup.id)
 
 
-def prepare_job(spec: JobSpec) -> PreparedJob:
+def prepare_job(spec: JobSpec, *, warn: bool = True) -> PreparedJob:
     """Validate a JobSpec and convert it to a PreparedJob, ready to be inserted.
 
     The arguments must match the task, and every supported database must be able to
     store the values. Raises TypeError or ValueError for an invalid value, and
-    UnknownTask or UndiscoverableTask for an invalid task.
+    UnknownTask or UndiscoverableTask for an invalid task. `warn` enables the warnings about keys.
     """
     if not isinstance(spec, JobSpec):
         raise TypeError(
@@ -317,7 +317,8 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         values |= share_to_column_values(
             as_share(spec.share) or task.get_share_for_args(*key_arguments)
         )
-    if dedup or "share" in values or limits is not _COLUMN_VALUES_WITHOUT_LIMITS:
+    has_keys = dedup or "share" in values or limits is not _COLUMN_VALUES_WITHOUT_LIMITS
+    if has_keys and warn:
         _warn_about_keys(spec, task, dedup, args_text, kwargs_text)
     delay, run_at = clean_start_time(spec.delay, spec.run_at)
     size = len(args_text) + len(kwargs_text)
@@ -349,19 +350,20 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         if task.atomic
         else None,
         replacing_options=_get_replacing_options(task, stored | {"timeout": timeout})
-        if dedup and (dedup.replace or dedup.rerun)
+        if dedup and dedup.replace
         else None,
     )
 
 
 def _get_replacing_options(task: TaskOptions, given: dict[str, Any]) -> dict[str, Any]:
     """Return the priority, attempts, timeout and meta, as far as the caller chose them."""
+    # Other frameworks pass the task's own values with every dispatch.
+    passes_defaults = task.sender or task.framework_adapter
     return {
         name: value
         for name in ("priority", "max_attempts", "timeout", "meta")
         if (value := given.get(name)) not in (None, {})
-        # Other frameworks pass the task's own values with every dispatch.
-        and not (task.sender and value == getattr(task, name, None))
+        and not (passes_defaults and value == getattr(task, name, None))
     }
 
 
@@ -382,11 +384,9 @@ def _warn_about_keys(
     for key in literals:
         if "{" in key:
             key_warnings.warn_about_placeholders(task, key, args_text + kwargs_text)
-    values = (*spec.args, *(spec.kwargs or {}).values())
-    if any(isinstance(value, key_warnings.AMBIGUOUS_TYPES) for value in values):
-        key_warnings.warn_about_key_spelling(
-            task, templates, spec.args, spec.kwargs or {}
-        )
+    kwargs = spec.kwargs or {}
+    if any(map(key_warnings.is_ambiguous, (*spec.args, *kwargs.values()))):
+        key_warnings.warn_about_key_spelling(task, templates, spec.args, kwargs)
         if dedup and spec.dedup is None:
             key_warnings.warn_about_dedup_spelling(
                 task, dedup.id, *_load_task_arguments(task, args_text, kwargs_text)

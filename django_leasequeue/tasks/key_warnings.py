@@ -18,8 +18,6 @@ from django_leasequeue.tasks.options import TaskOptions
 
 # Matches the start of "{order}", "{order.pk}", "{order[0]}", "{order!s}" and "{order:d}".
 _PLACEHOLDER_RE = re.compile(r"\{(\w+)[}.\[!:]")
-#: The types whose equal values can have different text.
-AMBIGUOUS_TYPES = (datetime, Decimal, float)
 _SPELLING_HINT = (
     "An equal value with another time zone or other decimal places counts as different. "
     "Convert datetimes to UTC, and give numbers a fixed format."
@@ -51,7 +49,7 @@ def warn_about_key_spelling(
     values = dict(zip(task.positional_parameter_names, args, strict=False), **kwargs)
     for template in templates:
         for _, name, _, conversion in Formatter().parse(template):
-            if name and not conversion and _is_ambiguous(values.get(name)):
+            if name and not conversion and is_ambiguous(values.get(name)):
                 warn_at_caller(
                     f"A key of {task.name!r} depends on how {name} is written. "
                     f"{_SPELLING_HINT} If it is always written alike, use {{{name}!s}}."
@@ -65,7 +63,7 @@ def warn_about_dedup_spelling(
     # isoformat() has a "T" where str() has a space.
     text = dedup_id.replace("T", " ")
     values = (*args, *kwargs.values())
-    if not any(_is_ambiguous(value) and str(value) in text for value in values):
+    if not any(is_ambiguous(value) and str(value) in text for value in values):
         return
     other = None
     # The function may reject the normalized values, which nobody has passed.
@@ -81,8 +79,10 @@ def warn_about_dedup_spelling(
         )
 
 
-def _is_ambiguous(value: object) -> bool:
-    return isinstance(value, AMBIGUOUS_TYPES) and str(value) != str(_normalize(value))
+def is_ambiguous(value: object) -> bool:
+    """Return whether the value's text differs from that of an equal, normalized value."""
+    types = datetime, Decimal, float
+    return isinstance(value, types) and str(value) != str(_normalize(value))
 
 
 def _normalize(value: object) -> object:

@@ -118,6 +118,18 @@ def test_replacing_send_keeps_the_identity_of_the_job():
     assert first.get() == second.get() == 2
 
 
+def test_replacing_send_from_a_hook_causes_no_warning(celery_task):
+    options = {"leasequeue": {"dedup": Dedup("a", replace=True)}, "countdown": HOUR}
+    holder = echo.apply_async((1,), **options)
+
+    def on_success(*args):
+        echo.apply_async((2,), **options)
+
+    celery_task(on_success=on_success)(synchronise).delay(1)
+    run_jobs()
+    assert get_job(holder).args == [2]
+
+
 def test_placeholder_in_a_send_warns():
     with pytest.warns(RuntimeWarning, match="not filled in"):
         echo.apply_async((1,), leasequeue={"concurrency": "k:{value}"})

@@ -291,6 +291,18 @@ def test_supervisor_and_why_follow_the_backend_while_it_exists(settings, work):
     assert default_task_backend.get_result(str(job.id)).backend == "default"
 
 
+@pytest.mark.parametrize("alias", ["default", "bulk"])
+def test_replacing_enqueue_keeps_the_changes_of_an_operator(settings, work, alias):
+    set_backends(settings, default={"max_attempts": 2}, bulk={"max_attempts": 3})
+    newest = task(work).using(backend=alias, dedup=Dedup("id", replace=True))
+    newest.enqueue()
+    Job.objects.all().change(priority=50, max_attempts=9)
+    newest.enqueue()
+    assert Job.objects.values_list("priority", "max_attempts").get() == (50, 9)
+    newest.using(priority=5).enqueue()
+    assert Job.objects.get().priority == 5
+
+
 def test_enqueue_warns_about_retention_of_another_backend(settings, work):
     set_backends(
         settings,

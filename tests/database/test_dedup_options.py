@@ -1,10 +1,10 @@
-"""Tests for the options that a duplicate with `replace` or `rerun` passes on."""
+"""Tests for the options that a duplicate with `replace` passes on."""
 
 import pytest
 from django.db import transaction
 
-from django_leasequeue import Dedup, Rate
-from django_leasequeue.models import Job
+from django_leasequeue import Dedup, Rate, every
+from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import moving_clock
 from tests.support.job_rows import claim, row, settle_with_retry
 from tests.tasks import add
@@ -52,7 +52,6 @@ def test_new_priority_moves_the_job_up_in_its_waiting_line():
         ({"group": "other"}, "group"),
         ({"concurrency": "other"}, "key part of the dedup id"),
         ({"rate": Rate("other", 1, per=1)}, "key part of the dedup id"),
-        ({"dedup": Dedup("id", rerun=True), "priority": 1}, "priority.*replace=True"),
     ],
 )
 def test_ignored_option_warns_before_anything_is_written(options, message):
@@ -74,3 +73,14 @@ def test_only_a_different_predecessor_warns():
     for options in ({"after": second}, {"after_group": "g"}):
         with pytest.raises(RuntimeWarning, match="ignores its after"):
             newest.using(**options).dispatch(4, 4)
+
+
+def test_rerun_without_replace_keeps_the_options_without_a_warning():
+    dedup = Dedup("id", rerun=True)
+    Schedule.objects.put("s", add, every(hours=1, args=[1, 1], dedup=dedup))
+    add.using(dedup=dedup).dispatch(1, 1)
+    claim()
+    [(_, outcome)] = Schedule.objects.filter(name="s").run_now(by="ann")
+    assert outcome == "rerun"
+    assert add.using(dedup=dedup, **OPTIONS).dispatch(1, 1).outcome == "rerun"
+    assert Job.objects.values_list("priority", "meta").get() == (0, {})
