@@ -34,28 +34,17 @@ def find_outdated_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
         has_expired=expired_job_condition(),
         successor=Subquery(successors.order_by().values("pk")),
     )
-    is_unsuccessful = Q(status__in=[Status.FAILED, Status.CANCELLED]) | Q(
-        has_expired=True
-    )
+    ended = Q(status__in=[Status.FAILED, Status.CANCELLED]) | Q(has_expired=True)
+    jobs = jobs.filter(db.prevent_index_use(ended, using=rows.db))
     columns = "pk", "has_expired", "superseded_by", "successor", "events"
     for batch in sorted_id_batches(ids):
-        ended = db.filter_by_ids(jobs, batch).filter(
-            db.prevent_index_use(is_unsuccessful, using=rows.db)
-        )
-        outdated |= {
-            pk
-            for pk, has_expired, superseded_by, successor, log in ended.values_list(
-                *columns
-            )
-            if has_expired
-            or superseded_by
-            or any(
-                event["kind"] == events.SUPERSEDED
-                for event in events.parse_events(log)[-1:]
-            )
+        found = db.filter_by_ids(jobs, batch).values_list(*columns)
+        for pk, has_expired, superseded_by, successor, log in found:
+            kinds = [event["kind"] for event in events.parse_events(log)]
+            is_superseded = superseded_by or kinds[-1:] == [events.SUPERSEDED]
             # A successor that is retried too keeps the dedup id.
-            or (successor and successor not in ids)
-        }
+            if has_expired or is_superseded or (successor and successor not in ids):
+                outdated.add(pk)
     return outdated
 
 
