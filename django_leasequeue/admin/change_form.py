@@ -151,9 +151,11 @@ class JobChangeForm(forms.Form):
         if changed.intersection(_ARGUMENT_FIELDS):
             changed.update(_ARGUMENT_FIELDS)
         values = {name: self.cleaned_data.get(name) for name in changed}
-        return {
-            name: value for name, value in values.items() if value not in (None, "")
-        }
+        values = {name: new for name, new in values.items() if new not in (None, "")}
+        # The help text says that both are replaced, so change() needn't warn.
+        if values.keys() & _ARGUMENT_FIELDS:
+            return {"args": [], "kwargs": {}, **values}
+        return values
 
     def clean(self) -> dict[str, Any]:
         """Reject invalid values, with the same error messages as dispatch()."""

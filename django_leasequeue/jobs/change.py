@@ -178,7 +178,7 @@ class ChangeRequest:
         # Whether a due time beyond a job's expiry is an error. change() decides that.
         self.must_start_in_time = False
         self.changes_arguments = not (args is None and kwargs is None)
-        self._new_arguments = () if args is None else args, kwargs
+        self._args, self._kwargs = args, kwargs
         # Caches the job that a dispatch with the new arguments would store, keyed by task name.
         self._prepared_job_by_task: dict[str, PreparedJob] = {}
         if not (
@@ -209,6 +209,24 @@ class ChangeRequest:
                     self._prepare_job(task)
                 if queue:
                     _check_queue_change_on_sqlite(task, queue, timeout)
+
+    def get_lost_arguments_warning(
+        self, rows: QuerySet[Job], ids: Iterable[int]
+    ) -> str:
+        """Return a warning if omitting `args` or `kwargs` drops a job's values, or ""."""
+        if (self._args is None) == (self._kwargs is None):
+            return ""
+        omitted = "args" if self._args is None else "kwargs"
+        for batch in sorted_id_batches(ids):
+            jobs = db.filter_by_ids(rows, batch, status=Status.PENDING).order_by()
+            for pk, task, old in jobs.values_list("pk", "task", omitted):
+                new = _get_argument_names(task, self._args or self._kwargs)
+                if _get_argument_names(task, old) - new:
+                    return (
+                        f"Job {pk} loses its {omitted}, because args and kwargs are "
+                        "replaced together. Pass both, even if one is empty."
+                    )
+        return ""
 
     def find_jobs_due_after_expiry(
         self, rows: QuerySet[Job], ids: Iterable[int]
@@ -282,7 +300,7 @@ class ChangeRequest:
         prepared = self._prepare_job(job.task)
         new = {name: prepared.values[name] for name in _ARGUMENT_COLUMNS}
         try:
-            before = prepare_job(JobSpec(job.task, job.args, job.kwargs))
+            before = prepare_job(JobSpec(job.task, job.args, job.kwargs), warn=False)
         except Exception:
             # The old dedup id can't be recomputed: the task's code has changed since
             # the dispatch, or its dedup function raised an exception.
@@ -332,9 +350,17 @@ class ChangeRequest:
         """Return the job that dispatching `task` with the new arguments would store."""
         if task not in self._prepared_job_by_task:
             self._prepared_job_by_task[task] = prepare_job(
-                JobSpec(task, *self._new_arguments)
+                JobSpec(task, () if self._args is None else self._args, self._kwargs)
             )
         return self._prepared_job_by_task[task]
+
+
+def _get_argument_names(task: str, values: object) -> set[str | int]:
+    """Return the parameters that args or kwargs fill, with positions for those in *args."""
+    if isinstance(values, Sequence):
+        names = registry.resolve(task).positional_parameter_names
+        return {*names[: len(values)], *range(len(names), len(values))}
+    return set(values) if isinstance(values, Mapping) else set()
 
 
 def _check_queue_change_on_sqlite(name: str, queue: str, timeout: float | None) -> None:
@@ -390,6 +416,8 @@ def change(
     """Change the selected pending jobs and return a ChangeResult."""
     rows, ids = selection.rows, selection.ids
     request.validate_against_tasks(rows, ids)
+    if message := request.get_lost_arguments_warning(rows, ids):
+        warn_at_caller(message)
     is_single_job = len(ids) == 1 and selection.get_named_ids() == set(ids)
     request.must_start_in_time = is_single_job if let_expire is None else not let_expire
     if request.must_start_in_time:

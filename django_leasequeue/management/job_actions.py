@@ -250,9 +250,10 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         len(ids_by_outcome[field])
         for field, outcome in outcomes
         if not outcome.describes_change
-        # Jobs that were dispatched after a deploy already have the new limits.
-        and not (field == "unchanged" and options.get("limits"))
     )
+    if options.get("limits") and not context.arguments["ids"]:
+        # In a live queue, some jobs always start meanwhile or already have the limits.
+        unchanged_count = len(ids_by_outcome["busy"] | ids_by_outcome["conflicts"])
     return (
         f"{plural(unchanged_count, 'job was', 'jobs were')} not changed."
         if unchanged_count
@@ -291,9 +292,12 @@ def _validate_new_values(
         error_message := get_change_error(context.jobs, job_ids, let_expire, **options)
     ) is not None:
         raise usage_error(error_message)
-    if ids := ChangeRequest(**options).find_jobs_due_after_expiry(
-        context.jobs, job_ids
-    ):
+    request = ChangeRequest(**options)
+    if text := request.get_lost_arguments_warning(context.jobs, job_ids):
+        context.stderr.write_text(text)
+        # Pass both, so that change() doesn't repeat the warning.
+        options.update(args=options["args"] or [], kwargs=options["kwargs"] or {})
+    if ids := request.find_jobs_due_after_expiry(context.jobs, job_ids):
         context.stderr.write_text(
             "These jobs expire before the new due time, and won't run unless you use "
             f"'jobs run-now': {format_job_ids(ids)}."

@@ -404,7 +404,8 @@ class JobQuerySet(WorkerQuerySetMethods):
 
         - `delay` counts from now, so 0 makes a job due.
         - `args` and `kwargs` are replaced together. If you pass only one, the other
-          becomes empty. A job that has completed steps then starts over.
+          becomes empty, with a RuntimeWarning if a value is lost. A job that has completed
+          steps then starts over.
         - A job is skipped if another job in the new `queue` holds the same dedup id.
         - `limits="update"` applies the current concurrency keys and rates of each job's
           task and queue. "reset" also drops the job's other limits.

@@ -207,10 +207,13 @@ def test_change_single_job(admin_client):
         job.run_at,
     )
     assert (after["args"], after["kwargs"]) == ([1, 2], {"full": True})
-    Job.objects.filter(pk=job.pk).change(args=[1, 2])
+    Job.objects.filter(pk=job.pk).change(args=[1, 2], kwargs={})
     html = page(admin_client, url)
     admin_client.post(url, change_form_data(html, kwargs='{"a": 3, "b": 4}', args=""))
     assert (row(job)["args"], row(job)["kwargs"]) == ([], {"a": 3, "b": 4})
+    Job.objects.filter(pk=job.pk).update(args=[1, 2], kwargs={"full": True})
+    admin_client.post(url, change_form_data(page(admin_client, url), kwargs=""))
+    assert (row(job)["args"], row(job)["kwargs"]) == ([1, 2], {})
 
 
 @pytest.mark.parametrize(

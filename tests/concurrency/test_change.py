@@ -1,11 +1,13 @@
 """Tests for change() racing with claims, dispatches and row locks."""
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.jobs import change as change_module
 from django_leasequeue.jobs import dedup_takeover, duplicates
+from django_leasequeue.management import job_actions
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
@@ -79,6 +81,33 @@ def test_job_claimed_between_read_and_lock_is_unchanged():
         pause.resume()
         assert changer.result() == {"not_waiting": {job.pk}}
     assert row(job) == before
+
+
+def update_limits():
+    call_command("jobs", "change", "--queue=default", "--limits=update", "--yes")
+
+
+@pytest.mark.parametrize(
+    "place",
+    [(job_actions, "_ask_for_confirmation"), (change_module, "_change_unlocked_jobs")],
+)
+def test_limit_update_succeeds_although_a_job_starts_meanwhile(settings, place):
+    JobFactory.create_batch(4)
+    queues = {"default": {"RATE": {"limit": 1, "per": 3600}}}
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": queues}
+    with paused(*place) as pause, in_thread(update_limits) as command:
+        pause.wait()
+        assert len(claim(1)) == 1
+        pause.resume()
+        command.result()
+    assert Job.objects.running().get().limits is None
+    assert len(claim()) == 1
+
+
+@requires_row_locks
+def test_limit_update_fails_if_a_waiting_job_is_locked():
+    with locked([JobFactory()]), pytest.raises(CommandError, match="1 job was not"):
+        update_limits()
 
 
 def test_concurrent_claim_and_change_are_atomic():

@@ -5,6 +5,7 @@ import datetime as dt
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.core.management import call_command
 from django.db import DatabaseError, transaction
 from django.test import override_settings
 
@@ -93,6 +94,37 @@ def test_args_and_kwargs_are_replaced_together():
     after = row(job)
     assert (after["args"], after["kwargs"]) == ([], {"a": 1, "b": 3})
     assert [item.kwargs for item in claim()] == ['{"a":1,"b":3}']
+
+
+def export(shop=None, full=False):
+    pass
+
+
+@pytest.mark.parametrize(
+    "partial, complete",
+    [
+        ({"args": [2]}, {"args": [2, True]}),
+        ({"args": [2]}, {"args": [2], "kwargs": {}}),
+        ({"kwargs": {"full": False}}, {"kwargs": {"shop": 2}}),
+        ({"kwargs": {"full": False}}, {"args": [], "kwargs": {"full": False}}),
+    ],
+)
+def test_dropping_the_omitted_kind_of_arguments_warns(partial, complete):
+    with temporary_task(export) as task:
+        job, _ = task.dispatch(1, full=True)
+        before = row(job)
+        with pytest.raises(RuntimeWarning, match=f"Job {job.pk} loses"):
+            queryset_for(job).change(**partial)
+        assert row(job) == before
+        assert queryset_for(job).change(**complete).changed == {job.pk}
+
+
+def test_command_reports_dropped_arguments(capsys):
+    with temporary_task(export) as task:
+        job, _ = task.dispatch(1, full=True)
+        call_command("jobs", "change", str(job.pk), "--args=[2]", "--yes")
+    assert "Pass both" in capsys.readouterr().err
+    assert (row(job)["args"], row(job)["kwargs"]) == ([2], {})
 
 
 def test_true_and_one_are_different_arguments():
@@ -397,7 +429,7 @@ def test_outdated_arguments_can_be_replaced():
 def test_event_records_actor_and_previous_values():
     job = JobFactory(kwargs={"é": 1}, run_at=dt.datetime(2049, 7, 1, tzinfo=dt.UTC))
     with dispatched_by("admin: ann"):
-        queryset_for(job).change(priority=3, delay=0, args=[3, 4])
+        queryset_for(job).change(priority=3, delay=0, args=[3, 4], kwargs={})
     change_events = [item for item in job.timeline() if item.kind == "changed"]
     assert [item.words for item in change_events] == [
         f"Changed by admin: ann. Previous values: priority 0, "

@@ -89,3 +89,11 @@ def test_deliberate_spelling_keeps_its_key_without_a_warning():
     with temporary_task(book, **options) as task:
         job, _ = task.dispatch(Decimal("1.50"))
     assert job.concurrency_key == job.dedup_id == "k:1.50"
+
+
+def test_change_can_correct_the_spelling_of_a_dedup_id():
+    with temporary_task(book, dedup=lambda value: f"k:{value}") as task:
+        with pytest.warns(RuntimeWarning):
+            task.dispatch(Decimal("1.50"))
+        Job.objects.all().change(args=[Decimal("1.5")])
+    assert Job.objects.get().dedup_id == "k:1.5"
