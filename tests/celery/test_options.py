@@ -306,6 +306,19 @@ def test_converted_task_cannot_continue_a_canvas(celery_task, convert):
     assert get_statuses() == ["cancelled"]
 
 
+def test_waiting_chain_of_a_converted_task_is_reported(celery_task, convert, caplog):
+    sync = celery_task(name="sync")(synchronise)
+    first = get_job((sync.s(1) | echo.s()).delay().parent)
+    sync.delay(2)
+    (echo.s(3) | echo.s()).delay()
+
+    with convert("sync", lambda tenant_id: None):
+        run_all()
+
+    (error,) = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert f"Job {first.pk} belongs to a Celery canvas" in error.getMessage()
+
+
 # Reports
 
 

@@ -33,5 +33,10 @@ class CeleryBridgeConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, the signal receivers and the warning for resumed chords."""
-        from django_leasequeue.contrib.celery import checks, resume, worker_signals  # noqa: F401
+        from django_leasequeue.contrib.celery import (  # noqa: F401
+            checks,
+            converted,
+            resume,
+            worker_signals,
+        )
         from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
