@@ -207,7 +207,7 @@ def test_invalid_and_ambiguous_input_is_reported_at_its_field(admin_client):
         "price": ("1,5", "such as 1234.5"),
         "weight": ("1e999", "is inf"),
         "wait": ("15", "with its unit"),
-        "day": ("01/02/2049", "Enter a date"),
+        "day": ("01/02/2049", "2049-01-02 or 2049-02-01"),
         "colour": ("red", "Choose"),
         "note": ("a\0", "can't store"),
         "items": ("{}", "JSON list"),

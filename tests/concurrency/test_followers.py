@@ -319,7 +319,7 @@ def test_settle_leaves_follower_waiting_that_was_just_retried_with_a_predecessor
     job = dispatch_follower([first, last])
     with settle_paused_before_locking_followers(*claim()):
         job.cancel()
-        Job.objects.exclude(pk=last.pk).retry()
+        Job.objects.filter(pk__in=[first.pk, job.pk]).retry()
     assert ids(claim()) == [first.pk]
 
 

@@ -40,7 +40,7 @@ def get_hints():
 
 
 @pytest.mark.parametrize("limit", [rate, slots])
-def test_command_in_the_hint_limits_the_whole_backlog(limit, monkeypatch):
+def test_w126_command_in_the_hint_limits_the_whole_backlog(limit, monkeypatch):
     monkeypatch.setattr(job_actions, "MAX_JOBS_PER_ACTION", 3)
     dispatch_backlog()
     with temporary_task(mail, **limit(2)) as task:

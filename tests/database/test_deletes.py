@@ -170,6 +170,6 @@ def test_foreign_key_unknown_to_django_keeps_row(settings):
         (models.SET_NULL, []),
     ],
 )
-def test_cascading_foreign_key_is_reported(on_delete, ids):
+def test_w305_cascading_foreign_key_is_reported(on_delete, ids):
     with model_with_job_fk(on_delete, null=True):
         assert [message.id for message in check_cascading_foreign_keys()] == ids

@@ -235,12 +235,15 @@ def test_job_that_outlives_the_request_keeps_its_lease_and_its_thread(announceme
         if not announcement.is_silent():
             break
     assert report == {"status": "time_up", "running": 1}
+    # An earlier call may have claimed the job, and had no time left to start it.
+    job.refresh_from_db()
+    claims = job.claims
     assert call_view(**options) == {"status": "busy", "running": 1}
     assert call_view() == {"status": "drained"}
     announcement.release()
     eventually(lambda: status_counts() == {"succeeded": 1})
     job.refresh_from_db()
-    assert (job.result, job.claims) == ("late", 1)
+    assert (job.result, job.claims) == ("late", claims)
 
 
 def test_goes_on_after_a_timeout_and_sys_exit():

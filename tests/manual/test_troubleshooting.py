@@ -6,6 +6,7 @@ from django_leasequeue.jobs.causes import CauseKind
 from django_leasequeue.models import Job
 from tests.support import documents
 from tests.support.factories import JobFactory
+from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/troubleshooting.md").read_text()
@@ -19,7 +20,8 @@ def documented_kinds(heading):
 def test_examples(manual):
     page = manual("troubleshooting.md")
     JobFactory(pk=41, task="shop.tasks.send_receipt", queue="mail", args=[42])
-    page.run("My job doesn't run", "What happened to my job?", "Causes", "Events")
+    with temporary_task(lambda order_id: None, name="shop.tasks.send_receipt"):
+        page.run("My job doesn't run", "What happened to my job?", "Causes", "Events")
     page.run("How do I empty a queue?")
     assert Job.objects.get().status == "cancelled"
     for call in ("job.why()", "Job.objects.why(41)", "job.awhy()"):

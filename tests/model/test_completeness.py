@@ -34,6 +34,7 @@ NOT_MODELLED = {
     "start_left_behind": "only for rows that release 0.1.0 has written",
     "renew_own": "only inside the transaction of a task",
     "timeline refresh_from_db": "only read the row",
+    "save": "only adds a warning to Django's method",
     "let_expire": "the driver passes it for several jobs",
     "kwargs": "stored and replaced together with args",
     "unknown_status unknown_task read_only": "need another release or a broken database",

@@ -765,6 +765,8 @@ def test_each_check_id_has_a_test_named_after_it():
             ROOT / "tests/unit/test_conf.py",
             ROOT / "tests/database/test_checks.py",
             ROOT / "tests/database/test_connection_limit.py",
+            ROOT / "tests/database/test_current_limits.py",
+            ROOT / "tests/database/test_deletes.py",
             ROOT / "tests/database/test_lost_work_warnings.py",
             ROOT / "tests/database/test_routing.py",
             ROOT / "tests/database/test_statement_timeout.py",
