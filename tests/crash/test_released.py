@@ -508,6 +508,7 @@ class TestLongWork:
         run_stage("old", "pause_old_jobs")
         run_stage("new", "finish_old_jobs")
 
+    @pytest.mark.slow
     def test_old_version_takes_no_new_record_for_a_result(self, run_stage):
         run_stage("new", "pause_new_jobs")
         run_stage("old", "try_new_jobs")

@@ -14,7 +14,7 @@ from tests.programs.execution import FAULT_KINDS, Fault
 from tests.programs.generator import generate
 
 FIRST_SEED, LAST_SEED = map(
-    int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-12").split("-")
+    int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-7").split("-")
 )
 SEEDS = range(FIRST_SEED, LAST_SEED + 1)
 

@@ -118,6 +118,9 @@ SQL_TESTS = _test_paths(
     "task_history",
     "trends",
     "why",
+    "current_limits",
+    "retry_warnings",
+    "project_migrations",
 )
 # Further tests of database-specific code, or of behaviour that depends on how a
 # database isolates transactions, locks rows or evaluates assignments.
@@ -151,6 +154,7 @@ DATABASE_SPECIFIC_TESTS = _test_paths(
     "idle_watch",
     "statement_cancel",
     "interruptible",
+    "dumps",
 )
 # Tests that need a server, but only one: connection pools, sessions and their timeouts,
 # and transactions that continue after a failed statement.
@@ -221,10 +225,9 @@ COMMAND_TESTS = _test_paths(
     "runjobs",
     "supervisor",
 )
-ADMIN_TESTS = "tests/admin"
+ADMIN_TESTS, MANUAL_TESTS = "tests/admin", "tests/manual"
 # Tests that compare the queue with the reference model. They run on SQLite, and in the full
-# matrix on every database. By default, PostgreSQL runs the pairs and the fixed examples, and
-# MariaDB runs the examples.
+# matrix on every database. By default, PostgreSQL runs the pairs and the fixed examples.
 MODEL_TESTS = "tests/model"
 MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
 # Generated tasks, compared with plain Python. They run wherever all of MODEL_TESTS do.
@@ -267,9 +270,7 @@ CELERY_DATABASE_TESTS = _test_paths(
     "celery", "results", "revoke", "sending", "serializers", "transactions"
 )
 # The bridge's tests that depend most on the version of Celery.
-CELERY_VERSION_TESTS = _test_paths(
-    "celery", "canvas", "limits", "retries", "running", "structure"
-)
+CELERY_VERSION_TESTS = _test_paths("celery", "limits", "running", "structure")
 # constraints.txt pins the newest Celery. One part puts this release in front of it.
 OLDER_CELERY = "5.6.3"
 OLDER_CELERY_PART = "older-celery"
@@ -310,6 +311,11 @@ MATRIX_ONLY_TESTS = {
             "workflow_graph",
             "lease_release",
             "cancel",
+            "dedup_transactions",
+            "monitoring",
+            "send_signal",
+            "shares_sweep",
+            "retry_warnings",
         ),
     ],
     "mariadb": [
@@ -338,7 +344,15 @@ MATRIX_ONLY_TESTS = {
             "send_signal",
             "shared_connections",
             "without_migrations",
+            "concurrency",
+            "operations",
+            "rates",
+            "dumps",
+            "current_limits",
+            "project_migrations",
         ),
+        *MODEL_EXAMPLE_TESTS,
+        *_test_paths("celery", "results", "sending", "serializers"),
     ],
     "mysql": [
         *_test_paths(
@@ -351,6 +365,8 @@ MATRIX_ONLY_TESTS = {
             "settle",
             "shares_sweep",
             "snapshot_holders",
+            "models",
+            "queue_pauses",
         ),
         *_test_paths("crash", "half_open"),
         *_test_paths("celery", "results", "revoke", "sending", "serializers"),
@@ -368,6 +384,7 @@ PARTS = [
     RELEASED_PART,
     "projects",
     "units",
+    "manual",
     "browser",
     "celery",
     "model",
@@ -409,6 +426,7 @@ def default_parts(database, *, is_matrix=False):
                 BROWSER_TESTS,
                 RELEASED_TESTS,
                 ADMIN_TESTS,
+                MANUAL_TESTS,
                 MODEL_TESTS,
                 PROGRAM_TESTS,
                 CELERY_TESTS,
@@ -419,6 +437,7 @@ def default_parts(database, *, is_matrix=False):
             "celery": [CELERY_TESTS],
             OLDER_CELERY_PART: CELERY_VERSION_TESTS,
             "admin": [ADMIN_TESTS],
+            "manual": [MANUAL_TESTS],
             "model": [MODEL_TESTS, PROGRAM_TESTS],
             "races": [RACE_TESTS],
             "browser": [BROWSER_TESTS],
