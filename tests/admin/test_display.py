@@ -127,7 +127,7 @@ def test_previous_arguments_are_hidden_without_permission(client, user):
     """The timeline shows replaced arguments only to users who may view arguments."""
     job = JobFactory(task=TASK_NAME, args=["4111-1111"], kwargs={"to": "zo-e"})
     with temporary_task(pay, name=TASK_NAME):
-        Job.objects.filter(pk=job.pk).change(args=["4222-2222"], priority=3)
+        Job.objects.filter(pk=job.pk).change(args=["4222-2222"], kwargs={}, priority=3)
         html = get_job_page(client, job)
         assert "4111-" not in html and "zo-e" not in html
         assert f"priority 0, arguments {REDACTED_PLACEHOLDER}" in field_text(
