@@ -227,7 +227,7 @@ COMMAND_TESTS = _test_paths(
 )
 ADMIN_TESTS, MANUAL_TESTS = "tests/admin", "tests/manual"
 # Tests that compare the queue with the reference model. They run on SQLite, and in the full
-# matrix on every database. By default, PostgreSQL runs the pairs and the fixed examples.
+# matrix on every database. By default, PostgreSQL runs the fixed examples.
 MODEL_TESTS = "tests/model"
 MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
 # Generated tasks, compared with plain Python. They run wherever all of MODEL_TESTS do.
@@ -455,8 +455,7 @@ def default_parts(database, *, is_matrix=False):
     if server_kind(database) == "postgres":
         parts["celery"] += CELERY_CRASH_TESTS
         parts["statements"] += EXTRA_POSTGRES_TESTS
-        if not is_matrix:
-            parts["model"] = _test_paths("model", "examples", "pairs")
+        parts["statements"] += MODEL_EXAMPLE_TESTS
     if server_kind(database) == "mariadb":
         parts["statements"] += MODEL_EXAMPLE_TESTS
     if server_kind(database) == "mysql" and not is_matrix:
