@@ -31,7 +31,7 @@ from tests.support.databases.server_programs import (
     ServerMissing,
     server_kind,
 )
-from tests.support.runner import matrix, suite_runs, system_packages
+from tests.support.runner import matrix, sampling, suite_runs, system_packages
 from tests.support.runner.matrix import (
     DATABASES,
     DJANGO_BY_PYTHON,
@@ -303,6 +303,8 @@ class Session:
 
         if self.skips_slow:
             self.skip_messages.append("tests marked slow: run with --matrix")
+        if sample := self.options.sample:
+            self.skip_messages.append(f"the files that aren't in --sample {sample}")
         for series in self.venv_pythons:
             is_newest = series == newest
             for database in self.options.db:
@@ -313,6 +315,8 @@ class Session:
                     parts = matrix.full_matrix_parts(database, **place)
                 else:
                     parts = matrix.default_parts(database)
+                if sample:
+                    parts = sampling.sample_parts(parts, database, sample)
                 for part, tests in parts.items():
                     if part in matrix.CHECKS_ONLY_PARTS and not self.options.checks:
                         self.skip_messages.append(
@@ -486,6 +490,12 @@ def parse(arguments):
     )
     add("--matrix", action="store_true", help="every Python, Django and server")
     add("--checks", action="store_true", help="also lint, types, package and browser")
+    add(
+        "--sample",
+        type=int,
+        choices=sampling.SAMPLES,
+        help="only the core tests and this third of the other files, as in CI",
+    )
     add("--coverage", action="store_true", help="measure and list the coverage")
     add("--require-all", action="store_true", help="what is missing is a failure")
     add("--no-install", action="store_true", help="install no server or browser")

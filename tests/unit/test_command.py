@@ -6,7 +6,7 @@ import pytest
 
 from tests.__main__ import DATABASES, Session, parse
 from tests.support.processes import ROOT
-from tests.support.runner import matrix
+from tests.support.runner import matrix, sampling
 from tests.support.runner.system_packages import Interpreter
 
 
@@ -23,18 +23,7 @@ def count_runs_per_file(parts):
     for part, arguments in parts.items():
         if part == matrix.OLDER_CELERY_PART:
             continue  # This part repeats another one.
-        ignored = [
-            argument.removeprefix("--ignore=")
-            for argument in arguments
-            if argument[0] == "-"
-        ]
-        for argument in arguments:
-            path = ROOT / argument
-            files = path.rglob("test_*.py") if path.is_dir() else [path]
-            names = [
-                str(file.relative_to(ROOT)) for file in files if argument[0] != "-"
-            ]
-            counts.update(name for name in names if not name.startswith(tuple(ignored)))
+        counts.update(sampling.list_files(arguments))
     return counts
 
 
@@ -180,6 +169,28 @@ def test_celery_tests_run_with_their_settings_on_every_database(arguments):
         assert matrix.CELERY_SETTINGS in run.command
         path = run.environment.get("PYTHONPATH", "")
         assert (matrix.OLDER_CELERY_PART in path) == (key == older)
+
+
+@pytest.mark.parametrize("database", DATABASES)
+def test_core_is_in_every_sample_and_each_other_file_in_one(database):
+    counts = Counter(
+        word
+        for sample in sampling.SAMPLES
+        for (_, part), run in planned_runs(
+            "--checks", f"--db={database}", f"--sample={sample}"
+        ).items()
+        for word in run.command
+        if word in FILES and part != matrix.OLDER_CELERY_PART
+    )
+    assert counts == {
+        file: len(sampling.SAMPLES) if file.startswith(sampling.CORE_TESTS) else 1
+        for file in count_runs_per_file(matrix.default_parts(database))
+    }
+
+
+def test_core_names_existing_files():
+    for prefix in sampling.CORE_TESTS:
+        assert any(file.startswith(prefix) for file in FILES), prefix
 
 
 def test_chosen_celery_tests_run_apart_from_the_others():

@@ -2,8 +2,8 @@
 
 The default run uses one Python. It runs every test on SQLite, and on each database
 server the tests that depend on the server: SQL, locks, races and lost connections. It
-skips tests marked `slow`, so that CI finishes within 15 minutes. `--matrix` includes
-those tests and covers all supported versions.
+skips tests marked `slow`, and CI runs a sample of it (see sampling.py). `--matrix`
+includes the slow tests and covers all supported versions.
 """
 
 from pathlib import Path
