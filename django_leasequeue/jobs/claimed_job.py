@@ -109,6 +109,9 @@ class ClaimedJob:
     # The thread is None before and after the run.
     thread_id: int | None = None
     event_loop: AbstractEventLoop | None = None
+    # Whether the run has started a process, and whether its worker has stopped without it.
+    has_programs: bool = False
+    is_abandoned: bool = False
     # The run's latest log records, while it is running with the LOG_RECORDS setting.
     log_buffer: LogBuffer | None = field(default=None, repr=False)
     # The hidden values that the run has received so far. See worker/error_redaction.py.

@@ -54,6 +54,7 @@ from django_leasequeue.worker.liveness import get_active_watches
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run import middleware
+from django_leasequeue.worker.run.program_marks import mark_new_programs
 from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.stopping import (
@@ -123,6 +124,7 @@ class InProcessWorker:
         with handle_stop_signals(
             create_stop_signal_handler(self.stop)
         ) as reinstall_handlers:
+            mark_new_programs()
             tasks = registry.load_tasks(self._options.database)
             middleware.load_middleware()
             reinstall_handlers()
@@ -134,6 +136,8 @@ class InProcessWorker:
                 with self._watch_for_stalls():
                     unfinished = self._run_job_loop()
             finally:
+                for run in self._held_runs.get_runs_without_locking():
+                    run.job.is_abandoned = run.stored_outcome is None
                 started_jobs = {
                     (run.job.token, run.job.id)
                     for run in self._held_runs.get_runs_without_locking()

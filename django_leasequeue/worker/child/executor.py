@@ -57,6 +57,7 @@ from django_leasequeue.worker.run.outcome_rules import (
     failed_attempt_outcome,
     strip_traceback_locals,
 )
+from django_leasequeue.worker.run.programs import end_programs
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from django_leasequeue.worker.stopping import StopState
 from django_leasequeue.worker.threads import without_tracing
@@ -321,6 +322,11 @@ class Executor:
             for run in self._held_runs.get_unfinished_runs()
             if self._held_runs.mark_outcome_decided(run)
         ]
+        if release:
+            jobs = [run.job for run in unfinished if run.context.committed is None]
+            for job in jobs:
+                job.is_abandoned = True
+            end_programs(*jobs)
         for run in unfinished:
             # The run's thread can't be stopped, so notify the task that it has lost its lease.
             run.context.lose("the worker stopped")

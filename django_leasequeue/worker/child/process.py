@@ -35,6 +35,7 @@ from django_leasequeue.worker.messages import (
     get_stack_dump_signal,
 )
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.run.program_marks import mark_new_programs
 from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.stopping import StopLevel, StopState
 from django_leasequeue.worker.threads import create_essential_thread, exit_worker
@@ -131,6 +132,7 @@ def _run_worker(
         generate_worker_name,
     )
 
+    mark_new_programs()
     tasks = registry.load_tasks(options.database)
     middleware.load_middleware()
     # Install the SIGTERM handler again, since importing the project's code may have replaced it.

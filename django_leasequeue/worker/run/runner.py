@@ -50,6 +50,7 @@ from django_leasequeue.worker.run.outcome_rules import (
     too_many_crashes_outcome,
     unknown_task_outcome,
 )
+from django_leasequeue.worker.run.programs import end_programs
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 
 # If a task returns one of these types, its body has not actually run. The values
@@ -208,6 +209,10 @@ def execute_task(
                 )
             else:
                 outcome = _call_sync_task(middleware, job, context, call)
+        if context.limit.is_exceeded or (
+            context.was_interrupted and type(outcome) is not Succeeded
+        ):
+            end_programs(job)
         if (
             context.limit.is_exceeded
             or context.was_interrupted
@@ -254,6 +259,8 @@ async def _execute_in_event_loop(
             _await_async_task(middleware, job, context, call, asyncio.current_task())
         )
         outcome = await running
+        if context.limit.is_exceeded and job.has_programs:
+            await context.limit.aend_programs(job)
         if context.limit.is_exceeded or context.lost_database:
             job_connections.close_connections_on_exit()
     if job_connections.open_transaction_aliases:

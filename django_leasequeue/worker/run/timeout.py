@@ -5,22 +5,28 @@ At the deadline the task is interrupted (interrupts.py) and its statements are c
 child/timeout_policy.py decides what a timeout means for the process.
 """
 
+import asyncio
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from django_leasequeue import clock
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.logs import current_job
 from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.run.interrupts import (
     CoroutineInterrupter,
     ThreadInterrupter,
 )
+from django_leasequeue.worker.run.programs import end_programs, start_ending_programs
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
 from django_leasequeue.worker.sleeping import Wakeup
 
 # Seconds after the deadline during which a task can clean up without being interrupted again.
 TIMEOUT_GRACE_SECONDS = 5.0
+# Seconds after the deadline at which the programs of a task that is blocked are ended.
+_BLOCKED_GRACE_SECONDS = 1.0
 # Seconds between two checks of a run that is past its deadline.
 _OVERDUE_POLL_SECONDS = 0.05
 # The thread that enforces deadlines sleeps for at most this long. If the machine is
@@ -124,6 +130,8 @@ class RunTimeLimit:
         self._interrupter: ThreadInterrupter | CoroutineInterrupter | None = None
         self._statement_canceller = StatementCanceller(self._on_database_session_opened)
         self._has_cancelled_statements = self._has_run_ended = False
+        # The run's job, until check() has ended its programs.
+        self._program_owner: ClaimedJob | None = None
 
     @property
     def was_interrupted(self) -> bool:
@@ -140,6 +148,7 @@ class RunTimeLimit:
         if self._timeout_seconds is None:
             return
         self.deadline = clock.now() + self._timeout_seconds
+        self._program_owner = current_job.get()
         if self._deadline_thread is not None:
             self._deadline_thread.add(self, self.deadline)
 
@@ -209,7 +218,21 @@ class RunTimeLimit:
         elif not self._has_cancelled_statements:
             self._statement_canceller.cancel()
         self._has_cancelled_statements = True
+        # The task may be waiting for a program. One that has received the interrupt keeps
+        # its programs for longer, since its cleanup may need them.
+        is_blocked = interrupter is not None and interrupter.is_interrupt_pending
+        grace = _BLOCKED_GRACE_SECONDS if is_blocked else TIMEOUT_GRACE_SECONDS
+        job = self._program_owner
+        if job is not None and job.has_programs and now >= self.deadline + grace:
+            self._program_owner = None
+            start_ending_programs([(job.token, job.id)])
         return now + _OVERDUE_POLL_SECONDS
+
+    async def aend_programs(self, job: ClaimedJob) -> None:
+        """End the programs of an `async def` task that has timed out."""
+        if await asyncio.to_thread(end_programs, job):
+            # Have the process replaced, since a global may refer to one of the programs.
+            self._on_thread_interrupt()
 
     # Hooks for subclasses.
 

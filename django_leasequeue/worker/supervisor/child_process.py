@@ -29,6 +29,7 @@ from django_leasequeue.worker.messages import (
     WatchdogFile,
 )
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.run.program_marks import set_mark
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.stack_dumps import dump_task_stacks
 from django_leasequeue.worker.supervisor.stalls import StallMonitor
@@ -89,6 +90,8 @@ class ChildProcess:
         # The report about the child's stalled threads, once check_for_stall() has found any.
         self.stall_report: StallReport | None = None
         self._process = self._spawn(number, options)
+        # reap_orphans() recognizes the child's descendants by this mark.
+        set_mark(self.pid, self.pid)
         self._stall_monitor = StallMonitor(
             self._watchdog_file,
             self.pid,

@@ -11,6 +11,7 @@ from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import KilledRun
+from django_leasequeue.worker.run.programs import start_ending_programs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim
 
@@ -24,6 +25,8 @@ _LATE_CLAIM_RECHECK_SECONDS = 0.3
 # If a child exits before reporting what it claimed, the leases of those jobs are
 # unknown. Keep trying to release the jobs for this many seconds.
 _ASSUMED_LEASE_SECONDS = 60.0
+# Seconds for which one release attempt waits for the jobs' programs to end.
+_PROGRAM_WAIT_SECONDS = 0.25
 # The crash reason recorded in job errors and in the log when a child has stalled.
 _STALL_CRASH_REASON = "stalled and was replaced"
 
@@ -76,9 +79,11 @@ class OrphanedJobs:
         # `started_jobs` includes finished jobs, which are no longer held.
         self._started_jobs = started_jobs
         held = {held_claim.token: held_claim.leases_by_job_id for held_claim in claims}
-        self._was_solo = (
-            sum(pk in (held.get(token) or ()) for token, pk in started_jobs) == 1
-        )
+        running = [
+            (token, pk) for token, pk in started_jobs if pk in (held.get(token) or ())
+        ]
+        self._was_solo = len(running) == 1
+        self._program_ender = start_ending_programs(running)
         # The `clock.now()` time of the next release attempt.
         self.next_release_attempt_at = 0.0
         self._unreleased_claims = claims
@@ -130,6 +135,10 @@ class OrphanedJobs:
         If database errors occur, the last one is raised after every token has been
         tried.
         """
+        if self._program_ender.is_alive():
+            self._program_ender.join(_PROGRAM_WAIT_SECONDS)
+            if self._program_ender.is_alive():
+                return  # Let the caller renew leases in between.
         busy = [
             timed_out
             for timed_out in self._timed_out_runs

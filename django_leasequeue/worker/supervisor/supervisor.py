@@ -32,6 +32,7 @@ from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, get_outcome_label, logger, plural
 from django_leasequeue.worker.messages import Message, StallReport
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.run.programs import reap_orphans
 from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
@@ -64,8 +65,8 @@ _MIN_CHILD_EXIT_WAIT_SECONDS = 30.0
 _MAX_INTERPRETER_EXIT_SECONDS = 120.0
 # Seconds between checks of the children's memory usage.
 _MEMORY_CHECK_INTERVAL_SECONDS = 2.0
-# Maximum timeout, in seconds, for one wait for events. poll() rejects timeouts above 24 days.
-_MAX_SELECT_TIMEOUT_SECONDS = 3600.0
+# Seconds between checks for zombies. A handler for SIGCHLD would replace the project's.
+_REAP_INTERVAL_SECONDS = 5.0
 # Appended to the log message when a child dies before it is ready.
 _STARTUP_CRASH_LOG_SUFFIX = " during startup (see its output above)"
 
@@ -101,6 +102,7 @@ class Supervisor:
         self._next_memory_check_at = inf if options.max_memory is None else clock.now()
         # When to check the children for stalls next.
         self._next_stall_check_at = inf if conf.stall_timeout is None else clock.now()
+        self._next_reap_at = clock.now() + _REAP_INTERVAL_SECONDS
         self._selector = selectors.DefaultSelector()
 
     @property
@@ -149,6 +151,7 @@ class Supervisor:
                     self._check_for_stalls()
                     self._forward_stop_request()
                     self._kill_overdue_children()
+                    self._reap_orphans()
             finally:
                 self._shut_down()
         if self.stop.reason == TIME_IS_UP and not self._was_any_child_ready:
@@ -181,9 +184,10 @@ class Supervisor:
             self._child_pool.get_next_start_or_kill_time(),
             self._next_memory_check_at,
             self._next_stall_check_at,
+            self._next_reap_at,
         )
         pause = max(due_at - clock.now(), 0)
-        events = self._selector.select(min(pause, _MAX_SELECT_TIMEOUT_SECONDS))
+        events = self._selector.select(pause)
         for key, _ in events:
             if key.data is None:
                 self._wakeup_pipe.clear()
@@ -354,6 +358,11 @@ class Supervisor:
             self._read_child_messages(slot, child)
             if child.kill_deadline <= clock.now():
                 child.kill()
+
+    def _reap_orphans(self) -> None:
+        if self._next_reap_at <= clock.now():
+            self._next_reap_at = clock.now() + _REAP_INTERVAL_SECONDS
+            reap_orphans()
 
     def _restart_children_after_code_change(self, path: str) -> None:
         """Replace all children after a code change. Running jobs get the shutdown timeout."""
