@@ -1,8 +1,11 @@
 """Let a worker's thread sleep until it is woken or its next poll is due."""
 
 import contextlib
+import os
 import random
+import signal
 import socket
+import threading
 from queue import Empty, SimpleQueue
 
 from django_leasequeue.conf import conf
@@ -50,9 +53,8 @@ class Wakeup:
 class SelfPipe:
     """Wakes a thread that waits in a selector, by making `read_fd` readable.
 
-    `wake()` may be called from any thread and from a signal handler. Writing a byte to
-    `write_fd` has the same effect. The two ends are sockets, since Windows can't select
-    on a pipe.
+    `wake()` may be called from any thread and from a signal handler. The two ends are
+    sockets, since Windows can't select on a pipe.
     """
 
     def __init__(self) -> None:
@@ -60,22 +62,47 @@ class SelfPipe:
         for end in (self._reader, self._writer):
             end.setblocking(False)
         self.read_fd, self.write_fd = self._reader.fileno(), self._writer.fileno()
+        self._replaced_wakeup_fd: int | None = None
+
+    def wake_on_signals(self) -> None:
+        """Make signals wake the selector until close(). Only the main thread can do so.
+
+        A handler is not enough, since Python calls it only between two instructions of
+        the main thread.
+        """
+        if threading.current_thread() is threading.main_thread():
+            replaced = signal.set_wakeup_fd(self.write_fd, warn_on_full_buffer=False)
+            if replaced != self.write_fd:
+                self._replaced_wakeup_fd = replaced
 
     def wake(self) -> None:
         """Make `read_fd` readable."""
         # Errors are harmless: a full socket is already readable, and nothing waits on a
         # closed one.
         with contextlib.suppress(OSError):
-            self._writer.send(b"!")
+            self._writer.send(b"\0")
 
-    def clear(self) -> None:
-        """Drain the socket, so that it is not readable until the next wake()."""
+    def clear(self) -> bytes:
+        """Drain the socket, and return the numbers of the signals that have arrived."""
+        numbers = b""
         with contextlib.suppress(BlockingIOError):
-            while self._reader.recv(4096):
-                pass
+            while received := self._reader.recv(4096):
+                numbers += received.replace(b"\0", b"")
+        if numbers and self._replaced_wakeup_fd is not None:
+            # asyncio calls its signal handlers only for the numbers that it reads there.
+            with contextlib.suppress(OSError):
+                os.write(self._replaced_wakeup_fd, numbers)
+        return numbers
+
+    def restore_wakeup_fd(self) -> None:
+        """Undo wake_on_signals()."""
+        if self._replaced_wakeup_fd is not None:
+            signal.set_wakeup_fd(self._replaced_wakeup_fd)
+            self.clear()
 
     def close(self) -> None:
         """Close both ends."""
+        self.restore_wakeup_fd()
         self._writer.close()
         self._reader.close()
 

@@ -1,11 +1,14 @@
 """Stop a worker in stages, on a signal or on request."""
 
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import IntEnum
+from functools import cache
 from math import inf
+from typing import Any
 
 from django_leasequeue import clock
 
@@ -17,18 +20,52 @@ STOP_SIGNALS = tuple(
 )
 
 
+class StopSignalHandler:
+    """A worker's signal handler. For SIGTERM, a forked process gets `replaced` instead.
+
+    multiprocessing relies on SIGTERM to end its processes. The other stop signals stay
+    without effect there, so that Ctrl-C lets a running job finish.
+    """
+
+    def __init__(self, handle: Callable[[signal.Signals], None], replaced: Any) -> None:
+        self._handle = handle
+        is_own = isinstance(replaced, StopSignalHandler)
+        self.replaced: Any = replaced.replaced if is_own else replaced
+        _register_fork_hooks()
+
+    def __call__(self, number: int, frame: object) -> None:
+        self._handle(signal.Signals(number))
+
+
+@cache
+def _register_fork_hooks() -> None:
+    thread = threading.local()
+
+    def block() -> None:
+        # Python discards a signal that a new process receives before its hooks have run.
+        thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, thread.mask)
+
+    def reset() -> None:
+        signal.set_wakeup_fd(-1)
+        if isinstance(handler := signal.getsignal(signal.SIGTERM), StopSignalHandler):
+            signal.signal(signal.SIGTERM, handler.replaced or signal.SIG_DFL)
+        unblock()
+
+    if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+        os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+
+
 @contextmanager
 def handle_stop_signals(
-    handle: Callable[[signal.Signals], None], wakeup_fd: int | None = None
+    handle: Callable[[signal.Signals], None],
 ) -> Iterator[Callable[[], None]]:
     """Call `handle` when a stop signal arrives, and restore the previous handlers on exit.
 
     Yield a function that reinstalls the handlers. Call it after importing modules that
     may have installed their own.
-
-    Pass `wakeup_fd` if the main thread waits without a timeout. A byte is written to it
-    for each signal. Otherwise a signal that arrives just before the wait, or in another
-    thread, would not end the wait.
 
     Special cases:
 
@@ -50,7 +87,7 @@ def handle_stop_signals(
 
     def install_handlers() -> None:
         for number in numbers:
-            signal.signal(number, lambda number, _: handle(signal.Signals(number)))
+            signal.signal(number, StopSignalHandler(handle, signal.getsignal(number)))
 
     with ExitStack() as undo:
         for number in numbers:
@@ -62,9 +99,6 @@ def handle_stop_signals(
         if hasattr(signal, "pthread_sigmask"):  # Windows has no signal masks.
             mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-        if wakeup_fd is not None:
-            previous_fd = signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
-            undo.callback(signal.set_wakeup_fd, previous_fd)
         yield install_handlers
 
 

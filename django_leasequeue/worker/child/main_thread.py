@@ -2,9 +2,6 @@
 
 Only the main thread runs signal handlers. So only there can an interrupt end a blocking
 call, such as time.sleep() or a socket read, and can a task call signal.signal().
-
-The child's SIGTERM handler then has to wait while a task is in a C call that signals
-don't end. That doesn't delay a worker's shutdown, because the supervisor sends a message.
 """
 
 import signal
@@ -18,6 +15,7 @@ from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.run.connections import close_thread_connections
 from django_leasequeue.worker.run.interrupts import enable_main_thread_wakeups
 from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import STOP_SIGNALS
 from django_leasequeue.worker.threads import call_and_exit_on_error, exit_worker
 
@@ -43,13 +41,14 @@ class MainThreadPool(ThreadPool):
         """Whether the main thread is still running jobs or waiting for them."""
         return not self._has_stopped.is_set()
 
-    def run_beside(self, run_loop: Callable[[], None]) -> None:
+    def run_beside(self, run_loop: Callable[[], None], signal_pipe: SelfPipe) -> None:
         """Call `run_loop()` in a new thread, and run jobs in this one until it closes the pool.
 
         A task may never return, so `run_loop()` must exit the process if the pool is
         still running at the end.
         """
         enable_main_thread_wakeups()
+        self._signal_pipe = signal_pipe
         self._signal_handlers = {
             number: handler
             for number in (*STOP_SIGNALS, signal.SIGURG)
@@ -88,4 +87,5 @@ class MainThreadPool(ThreadPool):
         for number, handler in self._signal_handlers.items():
             if signal.getsignal(number) is not handler:
                 signal.signal(number, handler)
+        self._signal_pipe.wake_on_signals()
         super()._on_item_done(item)

@@ -12,8 +12,10 @@ With --reload, this module is imported even if Django couldn't be set up, so mod
 that need models are imported inside functions.
 """
 
+import atexit
 import faulthandler
 import gc
+import selectors
 import signal
 from contextlib import AbstractContextManager
 from functools import partial
@@ -36,14 +38,12 @@ from django_leasequeue.worker.messages import (
 )
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run.program_marks import mark_new_programs
-from django_leasequeue.worker.sleeping import Wakeup
-from django_leasequeue.worker.stopping import StopLevel, StopState
+from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
+from django_leasequeue.worker.stopping import StopLevel, StopSignalHandler, StopState
 from django_leasequeue.worker.threads import create_essential_thread, exit_worker
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.child.loop import WorkerLoop
-
-_SIGTERM_STOP_REASON = "the child received SIGTERM"
 
 
 class ChildStartupParameters(Protocol):
@@ -73,9 +73,9 @@ def run_child(
     """
     wakeup = Wakeup()
     stop = StopState(wakeup.wake)
-    _install_sigterm_handler(stop)
+    _install_sigterm_handler(stop, early_signals)
     if early_signals:
-        stop.request(StopLevel.GRACEFUL, _SIGTERM_STOP_REASON)
+        _handle_sigterm(stop)
     options = WorkerOptions.from_json(bootstrap.options)
     link = _create_supervisor_link(bootstrap, options)
     log.configure_logging(options.verbosity)
@@ -101,16 +101,20 @@ def _create_supervisor_link(
     return PipeToSupervisor(PipeSender(bootstrap.reports), started_jobs, options.drain)
 
 
-def _install_sigterm_handler(stop: StopState) -> None:
-    """Make SIGTERM stop this child gracefully, however many times it is received.
+def _install_sigterm_handler(stop: StopState, early_handler: object = None) -> None:
+    current = signal.getsignal(signal.SIGTERM)
+    replaced = None if current is early_handler else current
+    handler = StopSignalHandler(lambda _: _handle_sigterm(stop), replaced)
+    signal.signal(signal.SIGTERM, handler)
+
+
+def _handle_sigterm(stop: StopState) -> None:
+    """Stop this child gracefully, however many times it receives SIGTERM.
 
     The supervisor treats a second signal as a request to stop immediately. A child must
     not, because a service manager may send signals to the whole process group.
     """
-    signal.signal(
-        signal.SIGTERM,
-        lambda *_: stop.request(StopLevel.GRACEFUL, _SIGTERM_STOP_REASON),
-    )
+    stop.request(StopLevel.GRACEFUL, "the child received SIGTERM")
 
 
 def _run_worker(
@@ -144,11 +148,15 @@ def _run_worker(
     gc.freeze()
     bootstrap.restore_gc_thresholds()
     held_runs, control = HeldRuns(), PipeReceiver(bootstrap.control)
+    signal_pipe = SelfPipe()
+    signal_pipe.wake_on_signals()
+    atexit.register(signal_pipe.restore_wakeup_fd)
     # Read the supervisor's messages only after the project's code has loaded. If
     # loading fails, wait_for_code_change() needs to read them instead.
     create_essential_thread(
         _read_control_messages,
         control,
+        signal_pipe,
         link,
         stop,
         held_runs,
@@ -196,7 +204,7 @@ def _run_worker(
     if main_thread is None:
         run_loop()
     else:
-        main_thread.run_beside(run_loop)
+        main_thread.run_beside(run_loop, signal_pipe)
 
 
 def _watch_for_stalls(
@@ -223,15 +231,25 @@ def _watch_for_stalls(
 
 def _read_control_messages(
     control: PipeReceiver,
+    signal_pipe: SelfPipe,
     link: PipeToSupervisor,
     stop: StopState,
     held_runs: HeldRuns,
     wakeup: Wakeup,
 ) -> None:
-    """Handle the supervisor's messages, and stop the child when the pipe closes."""
-    for message in control:
-        with liveness.ThreadWatch():
-            _handle_control_message(message, link, stop, held_runs, wakeup)
+    """Handle the supervisor's messages and SIGTERM. Stop the child when the pipe closes."""
+    selector = selectors.DefaultSelector()
+    for descriptor in (control.descriptor, signal_pipe.read_fd):
+        selector.register(descriptor, selectors.EVENT_READ)
+    while not control.at_eof:
+        for key, _ in selector.select():
+            if key.fd == control.descriptor:
+                for message in control.read():
+                    with liveness.ThreadWatch():
+                        _handle_control_message(message, link, stop, held_runs, wakeup)
+            elif signal.SIGTERM in signal_pipe.clear():
+                # The handler has to wait while the main thread is in a C call.
+                _handle_sigterm(stop)
     link.are_jobs_released_on_exit = False
     log.logger.warning("The supervisor is gone, so this child is stopping.")
     stop.request(StopLevel.GRACEFUL, "the supervisor is gone")

@@ -118,13 +118,10 @@ class Supervisor:
         children = plural(self._child_pool.active_slot_count, "child", "children")
         queues, excluded = self._options.queues, self._options.exclude
         self._selector.register(self._wakeup_pipe.read_fd, selectors.EVENT_READ)
-        # The order matters: restore the signal handlers before closing the pipe that
-        # they write to.
+        self._wakeup_pipe.wake_on_signals()
         with (
             closing(self._wakeup_pipe),
-            handle_stop_signals(
-                create_stop_signal_handler(self.stop), self._wakeup_pipe.write_fd
-            ),
+            handle_stop_signals(create_stop_signal_handler(self.stop)),
         ):
             logger.info(
                 "Starting the worker with %s for queues %s of database %r.",
