@@ -53,10 +53,17 @@ def _double(number):
 def test_unknown_task_waits_for_a_deploy_and_then_fails(app, celery_task):
     result = app.send_task("reports.missing")
 
-    assert run_all(through=0) == ["snoozed"]
+    assert run_all(through=0) == ["to be retried"]
     assert result.state == "PENDING"
     run_all()
     assert type(result.result).__name__ == "NotRegistered"
+
+
+def test_crashes_still_count_after_waiting_for_a_deploy(app, celery_task):
+    app.send_task("reports.missing")
+    Job.objects.update(recoveries=2, lost_alone=1)
+    assert len(run_all(through=0)) == 1
+    assert Job.objects.values_list("recoveries", "lost_alone").get() == (2, 1)
 
 
 def test_interrupted_task_does_not_run_again_after_waiting_for_a_deploy(
@@ -64,7 +71,7 @@ def test_interrupted_task_does_not_run_again_after_waiting_for_a_deploy(
 ):
     result = app.send_task("reports.double", [2])
     Job.objects.update(redelivered=True)
-    assert run_all(through=0) == ["snoozed"]
+    assert run_all(through=0) == ["to be retried"]
 
     celery_task(name="reports.double")(_double)
     assert run_all() == ["failed"]

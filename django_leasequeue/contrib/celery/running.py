@@ -30,14 +30,12 @@ from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run, activate
-from django_leasequeue.exceptions import JobRunAborted, WorkersLost
+from django_leasequeue.exceptions import JobRunAborted, UnknownTask, WorkersLost
 from django_leasequeue.extensions import is_storable_result
 from django_leasequeue.hooks import EndedRun
 from django_leasequeue.worker.context import JobContext
 
 _HOSTNAME = default_nodename(None)
-_MAX_UNKNOWN_TASK_TRIES = 10
-_UNKNOWN_TASK_DELAY_SECONDS = 30
 # The on_failure callback normally reports a job's timeout to Celery. For a run that ended
 # in this process near its timeout, this holds the function to call instead, by job id.
 # None means that Celery has already handled the outcome.
@@ -54,14 +52,7 @@ def run_job(
     task = app.tasks.get(name)
     if task is None:
         # This process has only sent the name. Wait for a deploy, as other workers do.
-        _, claims = context.fence
-        if claims < _MAX_UNKNOWN_TASK_TRIES:
-            if context.redelivered:
-                # The snooze resets context.redelivered.
-                _record_redelivery(context)
-            raise Snooze(_UNKNOWN_TASK_DELAY_SECONDS)
-        _forget_redelivery(context)
-        raise NotRegistered(name)
+        raise UnknownTask(name)
     if not may_run_again(task) and _is_redelivered(context):
         _forget_redelivery(context)
         raise WorkersLost(

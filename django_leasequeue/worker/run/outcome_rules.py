@@ -167,6 +167,9 @@ def get_outcome_for_exception(
             return timeout_outcome(job, task, context, error)
         case Snooze(delay=delay):
             return snooze_outcome(job, task, delay)
+        case UnknownTask(name=job.task):
+            # An extension has registered the name, but lacks the code behind it.
+            return unknown_task_outcome(job, error)
         case Cancel(reason=reason):
             return cancel_outcome(job, reason)
         case Retry() if job.max_attempts == 1:
