@@ -20,7 +20,7 @@ from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import DUE_AT_SQL
 from django_leasequeue.db.statements import get_job_statements
 from django_leasequeue.db.timestamps import adapt_datetime
-from django_leasequeue.states import NO_DEPENDENCY_STATES, to_sql_list
+from django_leasequeue.states import NO_DEPENDENCY_STATES, Blocked, to_sql_list
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -72,6 +72,11 @@ class SharedJobRow(NamedTuple):
         """Whether `run_at` is a turn."""
         return self.run_at != self.due_at
 
+    @property
+    def due_order(self) -> tuple[int, int]:
+        """The sort key for the order in which jobs would start without turns."""
+        return self.due_at, self.id
+
 
 class ShareStatements:
     """Builds and executes the SQL for the shares of the jobs in `rows`. No read takes a lock."""
@@ -80,6 +85,9 @@ class ShareStatements:
         self._statements = get_job_statements(rows)
         self._vendor = self._statements.connection.vendor
         self._micros_sql = _MICROS_SQL[self._vendor].format
+        self._columns_sql = f"""
+            {self._micros_sql("run_at")} AS turn, id, {self._micros_sql(DUE_AT_SQL)} AS due,
+            share, blocked, share_weight, concurrency_key, concurrency_limit, limits"""
 
     def read_due_ranges(self) -> list[tuple[ShareRange, int]]:
         """Return each range that has due jobs, and the microseconds since its first `run_at`.
@@ -136,9 +144,7 @@ class ShareStatements:
             for request in requests
         ]
         select = f"""
-            SELECT {self._micros_sql("run_at")} AS turn, id, {self._micros_sql(DUE_AT_SQL)} AS due,
-                share, blocked, share_weight, concurrency_key, concurrency_limit, limits
-            FROM {self._shared_jobs_sql}
+            SELECT {self._columns_sql} FROM {self._shared_jobs_sql}
                 AND share = {{share}} AND blocked = {{blocked}} AND queue = {{queue}}
                 AND priority = {{priority}} AND {self._after_job_sql}
                 AND run_at <= {self._statements.now_sql} AND suspect = 0
@@ -205,6 +211,57 @@ class ShareStatements:
             "before": self._adapt(before),
         }
         return sorted(self._statements.fetch(sql, values))
+
+    def read_unmovable_jobs(
+        self,
+        queue: str,
+        priority: int,
+        last_ids: Mapping[str, int],
+        until: datetime,
+        limit: int,
+    ) -> list[SharedJobRow]:
+        """Return a lane's first jobs that get no turns and may have given keys, by due time.
+
+        `last_ids` has the highest id of interest for each concurrency key. That bound keeps
+        the search out of the key's backlog. No index has the further keys of a job.
+        """
+        keyed = "status = 'pending' AND concurrency_key IS NOT NULL"
+        if self._vendor == "mysql":
+            # Here the index of keys has finished jobs too, but that of shares has NULLs.
+            keys: object = tuple(last_ids)
+            due = f"blocked IN ({to_sql_list(NO_DEPENDENCY_STATES)})"
+            sources = [
+                f"""{self._shared_jobs_sql} AND share IS NULL AND {due}
+                    AND (concurrency_key IN %(keys)s OR limits IS NOT NULL)""",
+                f"{self._hint('leasequeue_claim')} WHERE {due} AND suspect = 1",
+            ]
+        else:
+            keys = json.dumps(last_ids)
+            single = f"blocked IN ({Blocked.NO}, {Blocked.AWAITS_SLOT})"
+            limited = Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE
+            sources = [
+                # ORDER BY and LIMIT only make PostgreSQL choose the index.
+                f"""JSON_EACH_TEXT(%(keys)s::json) k, LATERAL (
+                    SELECT * FROM {self._statements.table} WHERE {keyed} AND {single}
+                        AND concurrency_key = k.key AND id < k.value::int8
+                    ORDER BY blocked, id LIMIT k.value::int8) job WHERE TRUE"""
+                if self._vendor == "postgresql"
+                else f"""(SELECT key, value FROM JSON_EACH(%(keys)s)) k
+                    CROSS JOIN {self._hint("leasequeue_keyed")}
+                    WHERE {single} AND concurrency_key = k.key AND id < k.value""",
+                f"""{self._hint("leasequeue_limited")} WHERE limits IS NOT NULL
+                    AND blocked IN ({to_sql_list(limited)}) AND suspect IN (0, 1)""",
+            ]
+        jobs = " UNION ALL ".join(
+            f"""SELECT {self._columns_sql} FROM {source} AND {keyed}
+                AND queue = %(queue)s AND priority = %(priority)s AND (share IS NULL OR suspect = 1)
+                AND run_at > %(earliest)s AND run_at <= %(until)s"""
+            for source in sources
+        )
+        values = {"queue": queue, "priority": priority, "keys": keys}
+        values.update(earliest=self._adapt(EARLIEST_DUE_TIME), until=self._adapt(until))
+        sql = f"SELECT * FROM ({jobs}) jobs WHERE due > 0 ORDER BY due, id LIMIT {limit:d}"
+        return list(map(SharedJobRow._make, self._statements.fetch(sql, values)))
 
     @property
     def run_at_micros(self) -> RawSQL:

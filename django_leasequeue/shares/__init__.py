@@ -10,6 +10,7 @@ This module defines the option. The other modules are:
 - backlog.py reads the first due jobs of each share.
 - turns.py computes their turns.
 - slow_limits.py finds the jobs that must take turns separately.
+- key_order.py finds the jobs that must wait for an earlier job with their concurrency key.
 - alternation.py makes room for the jobs without a share.
 - moves.py stores the turns.
 - sweep.py decides which lanes need how many turns, and calls the others.

@@ -69,6 +69,18 @@ class Backlog:
         readers = self._readers.values()
         return list({job.id: job for reader in readers for job in reader.jobs}.values())
 
+    @property
+    def read_until(self) -> dict[tuple[str, bool], tuple[int, int]]:
+        """The `due_order` after which jobs may be unread, by share and `limits is None`.
+
+        Claims keep no order between the jobs with and without `limits`.
+        """
+        last = (r.jobs[-1] for r in self._readers.values() if not r.is_exhausted)
+        return {
+            (job.share, job.limits is None): job.due_order
+            for job in sorted(last, reverse=True)
+        }
+
     def read(self, window: int) -> Iterator[bool]:
         """Read all jobs with a turn, and about the `window` jobs that should start next.
 

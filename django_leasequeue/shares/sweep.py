@@ -17,9 +17,16 @@ from django_leasequeue import db
 from django_leasequeue.concurrency.window import MICROS_PER_SECOND
 from django_leasequeue.shares.alternation import Alternation
 from django_leasequeue.shares.backlog import Backlog
+from django_leasequeue.shares.key_order import find_pinned_jobs
 from django_leasequeue.shares.moves import MoveWriter
 from django_leasequeue.shares.slow_limits import SlowLimits
-from django_leasequeue.shares.turns import Move, get_limits, plan_turns
+from django_leasequeue.shares.turns import (
+    Move,
+    get_limits,
+    plan_turns,
+    split_into_contenders,
+    withdraw_turns,
+)
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
@@ -84,7 +91,7 @@ class _LaneSweeper:
     """Sweeps one queue and priority, and remembers how fast its turns are used."""
 
     def __init__(self, rows: QuerySet[Job], queue: str, priority: int) -> None:
-        self._rows = rows
+        self._rows, self._lane = rows, (queue, priority)
         self._writer = MoveWriter(rows, queue, priority)
         self.slow_limits = SlowLimits()
         self._alternation = Alternation(rows, queue, priority)
@@ -102,7 +109,21 @@ class _LaneSweeper:
         self._resize_window(backlog.jobs, turn_count)
         yield from backlog.read(self._window if needs_window else 0)
         jobs, slow_jobs = self.slow_limits.split(backlog.jobs)
-        moves = self._plan(jobs, backlog.rounds, is_contended)
+        pinned: set[db.SharedJobRow] = set()
+        if any(job.concurrency_key for job in backlog.jobs):
+            contenders = split_into_contenders(jobs) + split_into_contenders(slow_jobs)
+            pinned = find_pinned_jobs(
+                db.ShareStatements(self._rows),
+                self._lane,
+                contenders,
+                backlog.read_until,
+            )
+            jobs = [job for job in jobs if job not in pinned]
+            slow_jobs = [job for job in slow_jobs if job not in pinned]
+            yield False
+        moves = withdraw_turns([*pinned]) + self._plan(
+            jobs, backlog.rounds, is_contended
+        )
         turns = _get_turns_after(moves, jobs)
         self._last_turn = max(turns, default=self._last_turn)
         if slow_jobs:
@@ -146,5 +167,5 @@ def _get_turns_after(moves: list[Move], jobs: list[db.SharedJobRow]) -> list[int
 
 def _has_job_passed_by_turns(jobs: list[db.SharedJobRow]) -> bool:
     """Return whether a job without a turn was due before one that has a turn."""
-    latest = max(((job.due_at, job.id) for job in jobs if job.has_turn), default=(0, 0))
-    return any((job.due_at, job.id) < latest for job in jobs if not job.has_turn)
+    latest = max((job.due_order for job in jobs if job.has_turn), default=(0, 0))
+    return any(job.due_order < latest for job in jobs if not job.has_turn)

@@ -47,7 +47,7 @@ class Contender:
     """Jobs of one share that take their turns in the order in which they became due."""
 
     def __init__(self, jobs: list[SharedJobRow]) -> None:
-        self.jobs = sorted(jobs, key=lambda job: (job.due_at, job.id))
+        self.jobs = sorted(jobs, key=lambda job: job.due_order)
         self.turns = sorted(job.run_at for job in jobs if job.has_turn)
 
     @property

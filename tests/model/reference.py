@@ -984,7 +984,9 @@ class Model:
         mixed_lanes = {job.lane for job in due if job.limits or not job.share}
         rounds = Counter()
         for job in sorted(due, key=lambda job: job.run_at):
-            if job.share:
+            if any(_is_pinned_behind(job, other) for other in due):
+                job.turn = None
+            elif job.share:
                 job.turn = Turn(self.sweeps, rounds[job.lane, job.share])
             if job.lane not in mixed_lanes:
                 rounds[job.lane, job.share] += Fraction(1, job.share_weight)
@@ -1050,14 +1052,19 @@ class Model:
     def _unblock_followers(self, succeeded):
         """Unblock the followers of jobs that have just succeeded, in the same transaction.
 
-        Followers of a group, or of a job whose retention is 0, wait for check_followers().
+        Followers of a group, of a job whose retention is 0, or of one whose result couldn't
+        be stored, wait for check_followers().
         """
-        fleeting = {job.name for job in succeeded if job.task == "fleeting"}
-        names = {job.name for job in succeeded} - fleeting
+        deferred = {
+            job.name
+            for job in succeeded
+            if job.task == "fleeting" or job.result is None
+        }
+        names = {job.name for job in succeeded} - deferred
         for job in self.jobs.values():
             if names.intersection(job.after) and all(
                 name in self.jobs
-                and name not in fleeting
+                and name not in deferred
                 and self.jobs[name].status == "succeeded"
                 for name in job.after
             ):
@@ -1427,6 +1434,16 @@ def _has_smaller_limit(job, other):
         (a.key, a.per) == (b.key, b.per) and a.limit < b.limit
         for a in job.limits
         for b in other.limits
+    )
+
+
+def _is_pinned_behind(job, other):
+    """Return whether `other` is an earlier job without a share, with a common key of limit 1."""
+    is_earlier = other.name < job.name and other.claim_order < job.claim_order
+    return (
+        is_earlier
+        and (other.share, other.lane) == (None, job.lane)
+        and any(o.limit == 1 and not o.per and o in other.limits for o in job.limits)
     )
 
 

@@ -283,6 +283,22 @@ def test_shares_start_jobs_in_proportion_to_their_weights(step):
     assert step(call("why", job=12)) == {"takes_turns"}
 
 
+def test_turn_keeps_the_order_of_a_key(step):
+    step(call("dispatch_many", specs=[{"name": n, "share": ("s", 1)} for n in (1, 2)]))
+    step(call("dispatch", name=3, concurrency=[("k", 1)]))
+    step(call("dispatch", name=4, concurrency=[("k", 1)], share=("t", 1)))
+    step(call("give_turns"))
+    assert (3, 1) in step(call("claim", token=1, queues=["default"], limit=4))
+
+
+def test_follower_starts_after_a_result_that_could_not_be_stored(step):
+    step(call("dispatch", name=1))
+    step(call("dispatch", name=2, after=[1]))
+    step(call("claim", token=1, queues=["default"]))
+    step(call("settle", outcomes=[((1, 1), "Succeeded", None)]))
+    assert step(call("claim", token=2, queues=["default"])) == {(2, 1)}
+
+
 def test_model_mismatch_is_detected_and_shrunk(monkeypatch):
     monkeypatch.setattr(Model, "run_now", Model.cancel)
     specs = [{"name": 2, "priority": 1}, {"name": 3, "delay": 930, "group": "g"}]

@@ -68,7 +68,10 @@ def dispatch_jobs(label):
         chain(double.using(group=label).spec(1), double.spec(2)),
         [double.using(after_group=label).spec(3), double_in_a_step.spec(4)],
         [double.using(concurrency=label, expires=3600).spec(n) for n in (5, 7)],
-        [double.using(share=f"{label}:{n // 2}").spec(n) for n in range(4)],
+        [
+            double.using(share=f"{label}:{n // 2}", concurrency=f"{label}:{n}").spec(n)
+            for n in range(4)
+        ],
         [double.using(rate=Rate(label, 100, per=60)).spec(6)],
         [
             double.using(concurrency=[f"{label}:a", f"{label}:b"]).spec(n)

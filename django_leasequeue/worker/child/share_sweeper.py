@@ -19,7 +19,7 @@ from django_leasequeue.worker.statement_timeout import StatementTimeout
 # Seconds between sweeps. The short pause applies if turns are about to run out.
 _PAUSE_SECONDS, _SHORT_PAUSE_SECONDS = 0.5, 0.1
 # The pause is at least this many times as long as it took to list the shares and, if they
-# are many, to read their jobs.
+# are many or a query is slow, to read their jobs.
 _READ_DURATION_FACTOR, _MANY_SHARES = 5, 500
 # Seconds for which a sweep may keep the loop from claiming, apart from its last step. It may
 # take longer if turns are about to run out, before the process's first claim, and at its exit.
@@ -122,7 +122,8 @@ class ShareSweeper:
             has_written = next(self._steps, None)
             is_first_step = not self._read_seconds
             has_many_shares = self._sweeper.range_count > _MANY_SHARES
-            if is_first_step or (has_many_shares and not has_written):
+            is_slow = clock.now() - began > _URGENT_SLICE_SECONDS
+            if is_first_step or ((has_many_shares or is_slow) and not has_written):
                 self._read_seconds += clock.now() - began
             if has_written is None:
                 self._schedule_next_sweep()
