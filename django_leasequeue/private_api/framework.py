@@ -1,6 +1,6 @@
 """Access to the internals of signals, requests, routers, connection handlers and asgiref."""
 
-from collections.abc import MutableMapping
+from collections.abc import Callable, MutableMapping
 from concurrent.futures import Executor
 from functools import partial
 from typing import Any
@@ -54,3 +54,8 @@ def get_thread_sensitive_executors() -> MutableMapping[Any, Executor]:
     """
     executors: Any = SyncToAsync.context_to_thread_executor
     return executors
+
+
+def wrap_shared_sync_executor(wrap: Callable[[Executor], Any]) -> None:
+    """Wrap the executor that sync_to_async() uses as a last resort, as in asyncio.run()."""
+    SyncToAsync.single_thread_executor = wrap(SyncToAsync.single_thread_executor)

@@ -14,7 +14,12 @@ from unittest import mock
 
 import django
 import pytest
-from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
+from asgiref.sync import (
+    SyncToAsync,
+    ThreadSensitiveContext,
+    async_to_sync,
+    sync_to_async,
+)
 from django.apps import AppConfig, apps
 from django.apps.registry import Apps
 from django.contrib.auth.middleware import AuthenticationMiddleware
@@ -105,6 +110,14 @@ def test_sync_to_async_uses_the_executor_of_its_context():
 
     with ThreadPoolExecutor(1, "chosen") as executor:
         assert asyncio.run(get_thread(executor)).name.startswith("chosen")
+
+
+def test_sync_to_async_falls_back_to_the_shared_executor(monkeypatch):
+    monkeypatch.setattr(SyncToAsync, "single_thread_executor", None)
+    with ThreadPoolExecutor(1, "chosen") as executor:
+        framework.wrap_shared_sync_executor(lambda shared: executor)
+        thread = asyncio.run(sync_to_async(threading.current_thread)())
+    assert thread.name.startswith("chosen")
 
 
 def test_app_registry_reports_the_stages_of_setup():

@@ -165,8 +165,12 @@ NAMES_BY_TEST = {
         **at(FRAMEWORK, "SimpleLazyObject"),
     },
     "test_sync_to_async_uses_the_executor_of_its_context": {
-        **at(FRAMEWORK, "SyncToAsync context_to_thread_executor"),
+        **at(FRAMEWORK, "context_to_thread_executor"),
         **at("worker/run/connection_threads.py", "ThreadSensitiveContext"),
+    },
+    "test_sync_to_async_falls_back_to_the_shared_executor": {
+        **at(FRAMEWORK, "single_thread_executor"),
+        **at("private_api/", "SyncToAsync"),
     },
     # asgiref_frames.py reads local variables of asgiref, which it names only in strings.
     "test_frames_of_asgiref_link_threads_and_coroutines": {},
@@ -231,3 +235,6 @@ OF_CELERY = {
     "signal.receivers",
     "value._dispatch_uid",
 }
+
+# asyncio lists these in its __all__, for other event loops. See test_leftover_state.py.
+OF_ASYNCIO = {"_get_running_loop", "_set_running_loop"}

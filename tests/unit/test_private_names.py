@@ -6,7 +6,13 @@ from collections import defaultdict
 from functools import cache
 from typing import NamedTuple
 
-from tests.support.private_names import DOCUMENTED, NAMES_BY_TEST, OF_CELERY, OF_LOGGING
+from tests.support.private_names import (
+    DOCUMENTED,
+    NAMES_BY_TEST,
+    OF_ASYNCIO,
+    OF_CELERY,
+    OF_LOGGING,
+)
 from tests.support.processes import ROOT
 
 PACKAGE = ROOT / "django_leasequeue"
@@ -118,7 +124,9 @@ def test_underscore_names_of_other_libraries_are_listed():
     listed = {use for name in PLACES for use in find_uses(name)}
     anywhere = set().union(*defined.values())
     unlisted = []
-    for name in set(filter(PRIVATE.fullmatch, uses)) - DOCUMENTED - OF_LOGGING:
+    for name in (
+        set(filter(PRIVATE.fullmatch, uses)) - DOCUMENTED - OF_LOGGING - OF_ASYNCIO
+    ):
         for use in uses[name] - listed:
             # A class may inherit an attribute from another module of the package.
             is_self = use.dotted_name.startswith("self.")

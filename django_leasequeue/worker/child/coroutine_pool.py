@@ -1,6 +1,7 @@
 """The event loop in which a child process runs `async def` tasks."""
 
 import asyncio
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -116,11 +117,17 @@ class CoroutinePool:
     def _run_event_loop(self) -> None:
         assert self._event_loop is not None
         asyncio.set_event_loop(self._event_loop)
+        pid = os.getpid()
         try:
             with EventLoopWatch(self._event_loop):
                 # Restart the event loop if a task stops it, since other jobs still need it.
                 while not self._is_closed:
-                    self._event_loop.run_forever()
+                    try:
+                        self._event_loop.run_forever()
+                    except (SystemExit, KeyboardInterrupt):
+                        # A subtask has raised this, and its awaiter gets it too.
+                        if os.getpid() != pid:
+                            raise
         finally:
             connections.close_all()
             self.connection_threads.close()

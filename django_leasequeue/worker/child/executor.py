@@ -45,6 +45,7 @@ from django_leasequeue.worker.options import MAX_JOBS_PER_CLAIM, WorkerOptions
 from django_leasequeue.worker.run import (
     atomic,
     callbacks,
+    leftover_state,
     middleware,
     runner,
     transaction_renewal,
@@ -108,6 +109,10 @@ class Executor:
             options.database, self._on_outcomes_stored, lambda: self.free_capacity < 0
         )
         self.timeout_policy = TimeoutPolicy(link, held_runs, stop)
+        if link.is_supervised:
+            leftover_state.replace_process = (
+                self.timeout_policy.request_process_replacement
+            )
         try:
             self._thread_pool = thread_pool_class(
                 options.threads, self._run_sync_job, self._on_capacity_freed

@@ -8,6 +8,8 @@ sessions.py). No statement is sent for a job that uses no connection.
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Self, TypeVar
 
@@ -18,6 +20,7 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.db import transactions
 from django_leasequeue.private_api.connections import has_had_errors
+from django_leasequeue.private_api.framework import wrap_shared_sync_executor
 from django_leasequeue.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.private_api.transactions import (
     get_atomic_depth,
@@ -28,7 +31,9 @@ from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run import (
     connection_pools,
     forks,
+    leftover_state,
     sessions,
+    statement_cancel,
     transaction_renewal,
 )
 
@@ -39,6 +44,7 @@ _CONNECTION_LIST_REFRESH_SECONDS = 10.0
 #
 # - `connections`: the cached list of Django's connections.
 # - `block`: the outermost JobConnections context manager that is currently open.
+# - `innermost_block`: the innermost one.
 # - `reuse_connections`: whether to reuse connections even if CONN_MAX_AGE is 0.
 _thread_state = threading.local()
 
@@ -65,9 +71,13 @@ class JobConnections:
         self._close_connections_on_exit = False
         self._is_outermost_block = False
         self._initial_connection_states: dict[Any, _InitialConnectionState] = {}
+        self.sync_call_thread: _SyncCallThread | None = None
 
     def __enter__(self) -> Self:
         install_connection_hooks()
+        self._running_loop = leftover_state.get_running_loop_or_none()
+        self._enclosing_block = _get_innermost_block()
+        _thread_state.innermost_block = self
         self._is_outermost_block = getattr(_thread_state, "block", None) is None
         if self._is_outermost_block:
             _thread_state.block = self
@@ -96,6 +106,9 @@ class JobConnections:
         self._close_connections_on_exit = True
 
     def __exit__(self, *_: object) -> None:
+        leftover_state.restore_running_loop(self._running_loop)
+        leftover_state.forget_closed_loop()
+        _thread_state.innermost_block = self._enclosing_block
         if self._is_outermost_block:
             _thread_state.block = None
         for connection in _get_thread_connections():
@@ -108,6 +121,12 @@ class JobConnections:
                 )
             if self._is_outermost_block and not self._is_before_task_call:
                 sessions.get_session_manager(connection).end_job()
+        for connection in leftover_state.pop_abandoned_connections():
+            _drop_connection(connection)
+        if self.sync_call_thread is not None:
+            self.open_transaction_aliases += self.sync_call_thread.close(
+                was_interrupted=self._close_connections_on_exit
+            )
 
     def _clean_up_connection(
         self, connection: Any, before: "_InitialConnectionState"
@@ -121,6 +140,60 @@ class JobConnections:
                 connection,
                 _end_session if self._is_outermost_block else _discard_if_broken,
             )
+
+
+def _get_innermost_block() -> JobConnections | None:
+    return getattr(_thread_state, "innermost_block", None)
+
+
+class _SyncCallThread:
+    """The thread for the sync_to_async() calls, such as queries, in one job's asyncio.run()."""
+
+    def __init__(self) -> None:
+        self._block = JobConnections()
+        self._thread = ThreadPoolExecutor(
+            1, "leasequeue-async-db", self._block.__enter__
+        )
+        self._is_busy = False
+
+    def submit(self, call: Callable[[], Any]) -> Future[Any]:
+        tracking = statement_cancel.inherit_connection_tracking()
+
+        def call_with_tracking() -> Any:
+            self._is_busy = True
+            try:
+                with tracking:
+                    return call()
+            finally:
+                self._is_busy = False
+
+        return self._thread.submit(call_with_tracking)
+
+    def close(self, *, was_interrupted: bool) -> list[str]:
+        """End the thread, and return the aliases on which a transaction was left open."""
+        if was_interrupted:
+            self._block.close_connections_on_exit()
+        with contextlib.suppress(RuntimeError):  # The process is exiting.
+            self._thread.submit(self._block.__exit__)
+            self._thread.submit(close_thread_connections)
+        # An interrupted call must not overlap with the retry. But a call that the task
+        # itself has given up on, as with asyncio.wait_for(), must not hold up the job.
+        with StallDetectionPause():
+            self._thread.shutdown(wait=was_interrupted or not self._is_busy)
+        return self._block.open_transaction_aliases
+
+
+class _SyncCallRouter(Executor):
+    """Replaces asgiref's one thread per process, in which all jobs would share a session."""
+
+    def __init__(self, shared_thread: Executor) -> None:
+        self._shared_thread = shared_thread
+
+    def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        if (block := _get_innermost_block()) is None:
+            return self._shared_thread.submit(call, *args, **kwargs)
+        block.sync_call_thread = block.sync_call_thread or _SyncCallThread()
+        return block.sync_call_thread.submit(partial(call, *args, **kwargs))
 
 
 @contextlib.contextmanager
@@ -242,7 +315,9 @@ def _on_connection_created(connection: Any, **_: Any) -> None:
         connection_pools.connections_needing_reset.add(connection.connection)
     cached_connections = getattr(_thread_state, "connections", None)
     if cached_connections is None:
-        return  # No job has run in this thread.
+        # No job has run in this thread.
+        leftover_state.track_project_connection(connection)
+        return
     if connection not in cached_connections:
         cached_connections.append(connection)
         if getattr(_thread_state, "block", None) is not None:
@@ -370,6 +445,8 @@ def install_connection_hooks() -> None:
         connection_created.connect(_on_connection_created)
         connection_pools.enable_pool_health_checks(sessions.needs_health_check)
         forks.register_fork_handler()
+        wrap_shared_sync_executor(_SyncCallRouter)
+        leftover_state.create_loops_on_demand(_get_innermost_block)
         # Set the flag last, so other threads never skip the setup. Running the setup
         # twice is harmless.
         _connection_hooks_installed = True

@@ -29,6 +29,7 @@ from django_leasequeue.tasks.arguments import (
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.run import leftover_state
 from django_leasequeue.worker.run.connection_threads import (
     AsyncTaskConnections,
     DatabaseThreadPool,
@@ -282,7 +283,7 @@ def _call_sync_task(
     doesn't succeed, wait for those steps, so that they can't overlap with a retry of
     the job.
     """
-    limit = context.limit
+    limit, running_loop = context.limit, leftover_state.get_running_loop_or_none()
     previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
     limit.start()
     try:
@@ -292,11 +293,14 @@ def _call_sync_task(
                     value = limit.call_with_timeout(call.function)
                 finally:
                     context.close_interruptible_block()
+                    # Deciding the outcome may need a query.
+                    leftover_state.restore_running_loop(running_loop)
             value = prepare_return_value(call, value)
         except BaseException as error:
             limit.record_task_end()
             if middleware is not None:
                 middleware.task_error = error
+            leftover_state.replace_process_if_spoiled()
             outcome = get_outcome_for_exception(job, call.task, context, error)
         else:
             limit.record_task_end()
@@ -338,6 +342,7 @@ async def _await_async_task(
                 is_cancel = isinstance(error, asyncio.CancelledError)
                 if is_cancel and caller and caller.cancelling():
                     raise
+                leftover_state.replace_process_if_spoiled()
                 outcome = get_outcome_for_exception(job, call.task, context, error)
             else:
                 limit.record_task_end()

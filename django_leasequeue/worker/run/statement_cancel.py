@@ -57,6 +57,8 @@ class _ThreadState(threading.local):
     # statements can be cancelled on a timeout. None unless the thread is running a task
     # with a time limit.
     register_connection: Callable[[Any], None] | None = None
+    # The object that this function belongs to.
+    canceller: "StatementCanceller | None" = None
 
 
 _thread_state = _ThreadState()
@@ -65,6 +67,12 @@ _thread_state = _ThreadState()
 def _register_new_connection(connection: Any, **_: Any) -> None:
     if _thread_state.register_connection is not None:
         _thread_state.register_connection(connection)
+
+
+def inherit_connection_tracking() -> contextlib.AbstractContextManager[None]:
+    """Return a block in which another thread's statements are cancelled with this thread's."""
+    canceller = _thread_state.canceller
+    return canceller.track_connections() if canceller else contextlib.nullcontext()
 
 
 class StatementCanceller:
@@ -104,6 +112,7 @@ class StatementCanceller:
             return
         connection_created.connect(_register_new_connection)
         thread_connections = self._connections_by_thread[threading.get_ident()] = []
+        _thread_state.canceller = self
         _thread_state.register_connection = partial(
             self._register_connection, thread_connections
         )
@@ -113,7 +122,7 @@ class StatementCanceller:
                     self._register_connection(thread_connections, connection)
             yield
         finally:
-            _thread_state.register_connection = None
+            _thread_state.register_connection = _thread_state.canceller = None
             with self._lock:
                 del self._connections_by_thread[threading.get_ident()]
             for connection in thread_connections:
