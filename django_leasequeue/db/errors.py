@@ -418,6 +418,16 @@ def _is_confirmed_connection_loss(
 
 def _iter_chained_database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:
     """Yield (error, connection) for each database error in an exception's chain or group."""
+    for current in iter_chained_errors(error):
+        if (
+            isinstance(current, Error)
+            and (connection := find_connection_for_error(current)) is not None
+        ):
+            yield current, connection
+
+
+def iter_chained_errors(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, and all exceptions in its chain or group."""
     stack: list[BaseException | None] = [error]
     seen = set()
     while stack:
@@ -425,11 +435,7 @@ def _iter_chained_database_errors(error: BaseException) -> Iterator[tuple[Error,
         if current is None or id(current) in seen:
             continue
         seen.add(id(current))
-        if (
-            isinstance(current, Error)
-            and (connection := find_connection_for_error(current)) is not None
-        ):
-            yield current, connection
+        yield current
         stack += [current.__cause__, current.__context__]
         if isinstance(current, BaseExceptionGroup):
             stack += current.exceptions

@@ -12,6 +12,7 @@ the worker only queues its output, and three threads write it:
 
 import atexit
 import contextlib
+import io
 import logging
 import os
 import sys
@@ -355,8 +356,26 @@ def _reset_after_fork() -> None:
         _queued_output_user_count, \
         _active_output_threads, \
         _leftover_output_threads
+    if _active_output_threads is not None:
+        _reset_stream_buffers()
     _lock, _queued_output_user_count = threading.Lock(), 0
     _active_output_threads = _leftover_output_threads = loggers.enqueue_log_call = None
+
+
+def _reset_stream_buffers() -> None:
+    """Give the standard streams and log files new locks and empty buffers after a fork.
+
+    If another thread was writing, the process would hang when it prints, logs or exits.
+    """
+    streams = [
+        getattr(handler, "stream", None)
+        for one in (logging.root, *logging.root.manager.loggerDict.values())
+        for handler in getattr(one, "handlers", ())
+    ]
+    for stream in (sys.stdout, sys.stderr, *streams):
+        with contextlib.suppress(Exception):  # The stream may be closed.
+            if isinstance(buffer := getattr(stream, "buffer", None), io.BufferedWriter):
+                io.BufferedWriter.__init__(buffer, buffer.raw)
 
 
 if hasattr(os, "register_at_fork"):  # Not on Windows.

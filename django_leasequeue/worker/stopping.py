@@ -133,6 +133,8 @@ class StopState:
         # The reason why this process is to be replaced, or "" if it is not.
         self.process_replacement_reason = ""
         self._wake_callback = wake
+        # These describe the worker's process for run/sigterm.py.
+        self.pid, self.is_child, self.received_sigterm = os.getpid(), False, False
 
     def request(self, level: StopLevel, reason: str) -> None:
         """Raise the stop level to `level`. A lower or equal level has no effect."""
@@ -192,6 +194,7 @@ def create_stop_signal_handler(stop: StopState) -> Callable[[signal.Signals], No
         # The sender of a first signal can't know that the worker's time has just run out.
         is_urgent = was_signalled or (stop.is_requested and stop.reason != TIME_IS_UP)
         was_signalled = True
+        stop.received_sigterm |= number == signal.SIGTERM
         level = StopLevel.IMMEDIATE if is_urgent else StopLevel.GRACEFUL
         stop.request(level, number.name)
 

@@ -191,3 +191,21 @@ def test_states_of_a_running_task_reach_other_processes(
         eventually(lambda state=state: result.state == state)
         announcement.release()
     assert result.get(DEADLINE) is None
+
+
+@pytest.mark.slow
+def test_sigterm_to_every_process_releases_only_with_acks_late(
+    start_worker, announcement, errback
+):
+    early, late = (
+        task.apply_async([announcement.path], link_error=errback)
+        for task in (worker_tasks.run_program, worker_tasks.run_program_with_acks_late)
+    )
+    worker = start_worker(processes=2)
+    assert announcement.wait() == announcement.wait() == "started"
+    os.killpg(worker.pid, signal.SIGTERM)
+    assert worker.wait() == 0
+    assert (early.state, get_job(early).status) == ("FAILURE", "failed")
+    assert (late.state, get_job(late).redelivered) == ("PENDING", True)
+    assert announcement.wait().endswith("errback")
+    assert announcement.is_silent()

@@ -31,6 +31,8 @@ WORKER_ONLY_ATTRIBUTES = {
     "on_interrupt",
     "was_interrupted",
     "close_interruptible_block",
+    "stop_state",
+    "error_without_sigterm",
     "lost_database",
     "lose",
     "end",

@@ -2,10 +2,12 @@
 
 import os
 import signal
+from contextlib import closing
 
 import pytest
 
 from django_leasequeue.management.commands import runjobs
+from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import handle_stop_signals
 
 
@@ -79,3 +81,18 @@ def test_a_signal_ends_the_command_before_the_worker_runs(terminate, monkeypatch
         runjobs.Command().run_from_argv(["manage.py", "runjobs"])
     assert not exited.value.code
     assert signal.getsignal(terminate) is signal.SIG_DFL
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+def test_signals_are_passed_on_to_the_previous_wakeup_fd(hangup, is_read):
+    """asyncio reads its signals from there."""
+    signal.signal(hangup, lambda *_: None)
+    with closing(SelfPipe()) as previous:
+        previous.wake_on_signals()
+        with closing(SelfPipe()) as pipe:
+            pipe.wake_on_signals()
+            pipe.wake()
+            signal.raise_signal(hangup)
+            if is_read:
+                assert list(pipe.clear()) == [hangup]
+        assert list(previous.clear()) == [hangup]

@@ -6,8 +6,9 @@ call the task's handlers, store its state and continue its canvas.
 
 import os
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache, partial, wraps
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -29,8 +30,13 @@ from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import Run, activate
-from django_leasequeue.exceptions import JobRunAborted, UnknownTask, WorkersLost
+from django_leasequeue.contrib.celery.runs import Run, activate, get_current_run
+from django_leasequeue.exceptions import (
+    JobRunAborted,
+    JobSuspended,
+    UnknownTask,
+    WorkersLost,
+)
 from django_leasequeue.extensions import is_storable_result
 from django_leasequeue.hooks import EndedRun
 from django_leasequeue.worker.context import JobContext
@@ -89,7 +95,7 @@ def may_run_again(task: Any) -> bool:
 
 def _get_job_status(error: BaseException) -> str | None:
     """Return the final status that an exception gives the job, or None for another run."""
-    if isinstance(error, Retry | Snooze | JobRunAborted):
+    if isinstance(error, Retry | Snooze | JobRunAborted | JobSuspended):
         return None
     return "cancelled" if isinstance(error, Cancel) else "failed"
 
@@ -118,8 +124,23 @@ def _build_request(
 def _get_tracer(app: Celery, task: Any) -> Any:
     # Without this call, a base class's __call__() would hide self.request.
     trace.setup_worker_optimizations(app, _HOSTNAME)
+    if task.acks_late:
+        _release_on_sigterm(task)
     # Look the function up now, because error trackers such as Sentry replace it.
     return trace.build_tracer(task.name, task, app.loader, _HOSTNAME, app=app)
+
+
+def _release_on_sigterm(task: Any) -> None:
+    """Release the task's job before the tracer reports an error that SIGTERM has caused."""
+    body = task.run
+
+    @wraps(body)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        run = get_current_run()
+        with run.context.release_on_sigterm() if run else nullcontext():
+            return body(*args, **kwargs)
+
+    task.run = call
 
 
 def _run_request(run: Run, task: Any) -> Any:

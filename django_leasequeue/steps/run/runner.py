@@ -101,7 +101,7 @@ class StepRunner:
             started_at, details = clock.now(), self.journal.describe_place()
             if is_atomic:
                 call = partial(call_and_record_atomically, self, name, call, details)
-            with self._enter_step(name):
+            with self._enter_step(name), self.context.release_on_sigterm():
                 value = self._call_sync_step(name, call)
             if is_atomic:
                 return value
@@ -127,7 +127,8 @@ class StepRunner:
                         call_and_record_atomically, self, name, call, details
                     )
                 with self._enter_step(name):
-                    value, cancel = await self._call_async_step(name, call)
+                    async with self.context.release_on_sigterm():
+                        value, cancel = await self._call_async_step(name, call)
                 if not is_atomic:
                     record = self.results.record(name, value, started_at, details)
                     return await run_generator_async(

@@ -386,6 +386,7 @@ class Executor:
         context = JobContext(job, task, self._is_stopping, limit)
         context.step_store, context.database = self._step_store, self._database
         context.on_interrupt = self.timeout_policy.handle_interrupt
+        context.stop_state = self._stop_state
         context.get_release_reason = self.get_release_reason
         run = Run(job, task, context, received_at)
         if (task and task.takes_context) or middleware.load_middleware():

@@ -73,6 +73,7 @@ def run_child(
     """
     wakeup = Wakeup()
     stop = StopState(wakeup.wake)
+    stop.is_child = True
     _install_sigterm_handler(stop, early_signals)
     if early_signals:
         _handle_sigterm(stop)
@@ -115,6 +116,7 @@ def _handle_sigterm(stop: StopState) -> None:
     not, because a service manager may send signals to the whole process group.
     """
     stop.request(StopLevel.GRACEFUL, "the child received SIGTERM")
+    stop.received_sigterm = True
 
 
 def _run_worker(

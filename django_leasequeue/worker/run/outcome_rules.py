@@ -6,7 +6,7 @@ The first matching rule applies:
   belongs to this worker.
 - JobCancelled after cancellation was requested: the job is cancelled.
 - Any exception or return value after JobSuspended and before the timeout: the job is
-  snoozed or released, as the sleep, wait or loop has asked.
+  snoozed or released, as the sleep, wait, loop or sigterm.py has asked.
 - An error caused by an outage of the job database: the job runs again without using up
   an attempt, up to MAX_RECOVERIES times in a row. This rule is skipped for Snooze,
   Discard and Cancel, and if a timeout interrupted the task.
@@ -146,6 +146,14 @@ def get_outcome_for_exception(
         error = steps.handle_task_error(error)
     if isinstance(error, BaseExceptionGroup):
         error = find_control_exception(error)
+    if type(error) in (
+        ValueError,
+        RuntimeError,
+    ) and "only works in main thread" in safe_str(error):
+        error.add_note(
+            'To run sync tasks in the main thread, set LEASEQUEUE["MAIN_THREAD"] = True, '
+            "and start runjobs with --threads 1 and without --in-process."
+        )
     match error:
         case JobRunAborted() if context.lease_lost:
             return Released(lost=True)

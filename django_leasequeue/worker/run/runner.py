@@ -288,7 +288,7 @@ def _call_sync_task(
     limit.start()
     try:
         try:
-            with ExitForkedProcesses():
+            with ExitForkedProcesses(), context.release_on_sigterm():
                 try:
                     value = limit.call_with_timeout(call.function)
                 finally:
@@ -333,7 +333,8 @@ async def _await_async_task(
         try:
             try:
                 with ExitForkedProcesses(), limit.cancel_coroutine_at_deadline():
-                    value = await call.function()
+                    async with context.release_on_sigterm():
+                        value = await call.function()
                 value = prepare_return_value(call, value)
             except BaseException as error:
                 limit.record_task_end()

@@ -1,6 +1,7 @@
 """Celery tasks for the tests of real workers, which load them through `imports`."""
 
 import os
+import subprocess
 import time
 from unittest import mock
 
@@ -66,3 +67,13 @@ def refuse_to_stop(path):
     _append(path, str(os.getpid()))
     # No signal handler runs during this call.
     sum(range(10**15))
+
+
+@app.task(shared=False)
+def run_program(path):
+    subprocess.run(["sh", "-c", f"echo started > {path}; exec sleep 600"], check=True)
+
+
+@app.task(shared=False, acks_late=True)
+def run_program_with_acks_late(path):
+    run_program(path)
