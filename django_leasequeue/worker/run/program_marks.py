@@ -23,7 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial, wraps
-from hashlib import sha256
+from hashlib import blake2b
 from itertools import takewhile
 from multiprocessing.process import BaseProcess
 from typing import Any
@@ -33,6 +33,9 @@ from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.logs import current_job
 
+with suppress(ImportError):  # Windows has no such module.
+    import resource
+
 MARK_ENV_VAR = "LEASEQUEUE_RUN"
 _RLIMIT_LOCKS = 10  # The resource module has no name for it.
 # The attribute that holds the job for which a thread or a process pool works.
@@ -41,14 +44,12 @@ _OWNER = "_leasequeue_job"
 
 def get_mark(token: UUID, job_id: int) -> int:
     """Return the number that identifies the processes of a run."""
-    return int.from_bytes(sha256(f"{token}:{job_id}".encode()).digest()[:7])
+    return int.from_bytes(blake2b(f"{token}:{job_id}".encode(), digest_size=7).digest())
 
 
 def set_mark(pid: int, mark: int) -> None:
     """Store a mark in the limits of a process, if the system allows that."""
-    with suppress(ImportError, AttributeError, OSError, ValueError, OverflowError):
-        import resource
-
+    with suppress(Exception):
         resource.prlimit(pid, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
 
 
@@ -70,12 +71,15 @@ def mark_new_programs() -> None:
 def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     original = getattr(owner, name)
 
+    @wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
         return wrapper(original, *args, **kwargs)
 
+    if owner is os:
+        call.__module__ = "os"  # Or pickle would fail, as in pool.map(os.system, ...).
     # A project's test may have put a mock there.
     if inspect.isfunction(original) or inspect.isbuiltin(original):
-        setattr(owner, name, wraps(original)(call))
+        setattr(owner, name, call)
 
 
 def _get_job() -> ClaimedJob | None:
@@ -142,7 +146,9 @@ def _submit_to_thread(
     submit: Any, pool: Any, call: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     # Jobs may share the pool, so the owner of a thread changes with each call.
-    return submit(pool, partial(_call_for_job, _get_job(), call), *args, **kwargs)
+    if type(pool).__name__ != "InterpreterPoolExecutor":  # That pool pickles its calls.
+        call = partial(_call_for_job, _get_job(), call)
+    return submit(pool, call, *args, **kwargs)
 
 
 def _submit_to_process(submit: Any, pool: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -1,0 +1,143 @@
+"""Tests for ending the programs of interrupted runs, and for reaping orphans."""
+
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from django_leasequeue import run_job
+from django_leasequeue.models import Job, Queue
+from django_leasequeue.worker.run.program_marks import set_mark
+from django_leasequeue.worker.run.programs import reap_orphans
+from tests.support.helpers import eventually, worker_environment
+from tests.support.tasks import program_tasks as tasks
+from tests.support.tasks.program_tasks import read_pid
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def get_running(directory, *names):
+    """Return the names of the programs that are still running."""
+    running = []
+    for name in names:
+        with suppress(OSError):
+            if (
+                ") Z "
+                not in Path(f"/proc/{read_pid(directory, name)}/stat").read_text()
+            ):
+                running.append(name)
+    return running
+
+
+def wait_for_status(job, status):
+    return eventually(Job.objects.filter(pk=job.pk, status=status).first)
+
+
+@pytest.fixture(autouse=True)
+def task_modules(settings):
+    settings.LEASEQUEUE = tasks.SETTINGS
+
+
+@pytest.fixture
+def directory(tmp_path):
+    yield str(tmp_path)
+    # These programs are outside the process group of any worker.
+    for name in ("orphan", "caught", "raised"):
+        if (tmp_path / name).exists() and get_running(tmp_path, name):
+            os.kill(read_pid(tmp_path, name), signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        "crash",
+        "in process",
+        pytest.param("shutdown", marks=pytest.mark.slow),
+        pytest.param("no supervisor", marks=pytest.mark.slow),
+    ],
+)
+def test_programs_end_before_the_job_is_released(worker_process, directory, cause):
+    job, _ = tasks.start_every_kind.dispatch(directory)
+    flags = ["--in-process"] if cause == "in process" else []
+    worker = worker_process("--shutdown-timeout=0", *flags, settings=tasks.SETTINGS)
+    kinds = [*tasks.KINDS, "last"]
+    assert get_running(directory, *kinds) == kinds
+    # This job uses a thread that the first job has started.
+    wait_for_status(tasks.leave_running.dispatch(directory)[0], "succeeded")
+    Queue.objects.pause(job.queue)
+    if cause == "crash":
+        os.kill(worker.children()[0], signal.SIGKILL)
+    else:
+        worker.send(signal.SIGKILL if cause == "no supervisor" else signal.SIGTERM)
+    assert wait_for_status(job, "pending").attempts == 0
+    assert get_running(directory, *kinds, "left") == ["left"]
+    assert Path(directory, "terminated").exists()
+    assert not Path(directory, "too_late").exists()
+
+
+def test_timeout_ends_only_the_programs_of_its_run(worker_process, directory):
+    tasks.wait_for_program.dispatch(directory, "neighbour")
+    blocked = tasks.wait_for_program.using(timeout=tasks.TIMEOUT_SECONDS)
+    dispatched = [
+        blocked.dispatch(directory, "blocked"),
+        tasks.clean_up_with_program.dispatch(directory),
+        tasks.await_program.dispatch(directory),
+    ]
+    worker = worker_process(settings=tasks.SETTINGS, env={"SHARE_PROCESSES": "1"})
+    for job, _ in dispatched:
+        [error] = wait_for_status(job, "failed").errors
+        assert error["exception_class"].endswith("JobTimeout")
+    spared = ["neighbour", "shared"]
+    assert get_running(directory, "blocked", "cleanup", "async", *spared) == spared
+    assert "was killed" not in worker.output
+    worker.kill()
+
+
+def test_interrupt_ends_programs_unless_the_task_succeeds(directory):
+    for name in ("caught", "raised"):
+        run_job(tasks.interrupt_itself.dispatch(directory, name)[0].pk)
+    assert get_running(directory, "caught", "raised") == ["caught"]
+
+
+def test_programs_keep_their_environment_and_exit_status():
+    run_job(tasks.read_environment.dispatch()[0].pk)
+    assert Job.objects.get().result == ["a=b", "1\n", 3]
+
+
+@pytest.mark.parametrize("is_worker_child", [False, True])
+def test_reaping_leaves_exit_status_to_popen(is_worker_child):
+    with subprocess.Popen(
+        "read line; exit 3", shell=True, stdin=subprocess.PIPE
+    ) as own:
+        if is_worker_child:
+            set_mark(own.pid, own.pid)
+        own.stdin.close()
+        os.waitid(os.P_PID, own.pid, os.WEXITED | os.WNOWAIT)
+        reap_orphans()
+    assert own.returncode == 3
+
+
+@pytest.mark.slow
+def test_supervisor_reaps_adopted_orphans(directory):
+    job, _ = tasks.leave_running.dispatch(directory)
+    with subprocess.Popen(
+        [sys.executable, "-m", "django", "runjobs"],
+        env=worker_environment(tasks.SETTINGS),
+        # A subreaper adopts orphans, as process 1 does.
+        preexec_fn=partial(ctypes.CDLL(None).prctl, PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0),
+    ) as worker:
+        try:
+            wait_for_status(job, "succeeded")
+            pid = read_pid(directory, "left")
+            os.kill(pid, signal.SIGKILL)
+            eventually(lambda: not Path(f"/proc/{pid}").exists())
+        finally:
+            worker.terminate()
