@@ -30,6 +30,7 @@ from django_leasequeue.jobs.causes import (
     explain_finished_job,
     explain_missing_worker,
     explain_running_job,
+    explain_unused_capacity,
     get_last_error,
     load_job_diagnostics,
     summarize_error,
@@ -185,8 +186,11 @@ def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
         # A concurrency or rate limit may be exhausted even though no worker has marked
         # the job as blocked yet.
         causes += _explain_exhausted_limits(diagnostics, parse_limits(job.limits))
+    is_ready = not causes
     causes += explain_missing_worker(diagnostics)
     is_held_back = bool(causes)
+    if is_ready and not job.suspect:
+        causes += explain_unused_capacity(diagnostics)
     causes += _explain_isolated_run(job)
     if not is_held_back:
         causes.append(_explain_queue_position(diagnostics))

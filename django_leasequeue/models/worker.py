@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
+from django_leasequeue.states import HEARTBEAT_TIMEOUT_SECONDS
 from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 
 
@@ -103,9 +104,6 @@ class RunCount(models.Model):
         return str(self.key)
 
 
-# A worker counts as live for this many seconds after its last heartbeat, which is six
-# heartbeat intervals.
-HEARTBEAT_TIMEOUT_SECONDS = 60.0
 # Matches the workers that have sent no heartbeat since they were found to be stalled
 # (making no progress). A later heartbeat means that the worker has recovered.
 _STALLED_CONDITION = models.Q(

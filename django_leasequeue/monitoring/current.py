@@ -21,13 +21,18 @@ from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.queue import read_queue_rows
-from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, get_worker_state
+from django_leasequeue.models.worker import get_worker_state
 from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.failure_counts import read_failures
 from django_leasequeue.monitoring.trends import Failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.shares.due_times import DUE_AT
-from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
+from django_leasequeue.states import (
+    AWAITING_GROUP_STATES,
+    HEARTBEAT_TIMEOUT_SECONDS,
+    Blocked,
+    Status,
+)
 from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 from django_leasequeue.validation import as_name_tuple
 

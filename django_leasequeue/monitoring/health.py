@@ -16,6 +16,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.clock import to_seconds
+from django_leasequeue.jobs.causes import describe_halted_worker
 from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.as_dict import AsDictMixin
@@ -34,6 +35,7 @@ from django_leasequeue.monitoring.old_snapshots import (
 )
 from django_leasequeue.monitoring.stuck import find_stuck_jobs
 from django_leasequeue.schedules import firing
+from django_leasequeue.states import HALTED_SUFFIX, HEARTBEAT_TIMEOUT_SECONDS
 from django_leasequeue.time_formats import format_duration
 from django_leasequeue.validation import as_name_tuple, check_boolean, check_queue_name
 
@@ -401,12 +403,17 @@ def _check_unresponsive_workers(snapshot: Figures, limits: Limits) -> Iterator[P
 def _check_stalled_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     for worker in snapshot.workers:
         is_checked = not limits.queues or any(map(worker.takes, limits.queues))
-        if is_checked and worker.stalled_recently:
+        data = {"worker": worker.name, "since": worker.since_stall}
+        if worker.name.endswith(HALTED_SUFFIX):
+            queues = [q for q in snapshot.need_workers if q in (limits.queues or [q])]
+            is_current = (worker.since_stall or 0) < HEARTBEAT_TIMEOUT_SECONDS
+            if is_current and any(map(worker.takes, queues)):
+                yield Problem("stalled", describe_halted_worker(worker.name), data)
+        elif is_checked and worker.stalled_recently:
             sentence = _(
                 "Worker %(worker)r was stalled %(span)s ago: it had stopped claiming jobs or "
                 "storing outcomes. The log has the stacks of its threads."
             )
-            data = {"worker": worker.name, "since": worker.since_stall}
             yield _make_problem(
                 "stalled", sentence, data, span=format_duration(worker.since_stall or 0)
             )

@@ -105,7 +105,15 @@ class InProcessWorker:
         self._held_runs = HeldRuns()
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self.name = generate_worker_name()
-        self._heartbeat = Heartbeat(options) if register else None
+        self._heartbeat = (
+            Heartbeat(
+                options,
+                lambda: [1] if self._is_halted and not self.stop.is_requested else [],
+            )
+            if register
+            else None
+        )
+        self._is_halted = True
         self._usage = ThreadUsage(options.threads, 0, options.async_tasks, 0)
         # The runjobs command reads these attributes, which a Supervisor also has.
         self.gave_up_draining, self.is_database_responsive = False, True
@@ -245,6 +253,11 @@ class InProcessWorker:
     ) -> None:
         self._lease_table.remove_jobs(token, ids)
         self._drain_progress.add(outcome_label, len(ids))
+
+    def report_halted(self, is_halted: bool) -> None:
+        self._is_halted = is_halted
+        if self._heartbeat is not None:
+            self._heartbeat.reset_halt(1)
 
     def report_usage(self, usage: ThreadUsage) -> None:
         self._usage = usage

@@ -132,6 +132,8 @@ class StopState:
         self._immediate_stop_requested_at = 0.0
         # The reason why this process is to be replaced, or "" if it is not.
         self.process_replacement_reason = ""
+        # False while the supervisor has no room for another old child.
+        self.can_be_replaced = True
         self._wake_callback = wake
         # These describe the worker's process for run/sigterm.py.
         self.pid, self.is_child, self.received_sigterm = os.getpid(), False, False

@@ -351,6 +351,14 @@ def test_no_live_worker_takes_the_queue(queues, exclude, taken):
     )
 
 
+def test_unused_capacity_comes_before_the_position():
+    make_worker(threads=4, busy_threads=0, async_tasks=1, busy_async_tasks=1)
+    job = add.dispatch(1, 2).job
+    assert cause_kinds(job) == [CauseKind.WORKERS_FULL, CauseKind.NEXT_IN_QUEUE]
+    make_worker(name="a:halted", stalled_at=DatabaseNow())
+    assert cause_kinds(job) == [CauseKind.WORKER_HALTED, CauseKind.NEXT_IN_QUEUE]
+
+
 def test_live_workers_lack_the_task(worker):
     """Only the workers of the job's queue count, and an alias of a known task counts as known."""
     make_worker(name="other", queues=["mail"], tasks=["shop.gone"])

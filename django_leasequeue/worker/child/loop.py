@@ -21,6 +21,7 @@ from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import Claimer, JobSource
+from django_leasequeue.worker.child.deadlocks import DeadlockDetector
 from django_leasequeue.worker.child.dependency_checker import DependencyChecker
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import create_idle_sleep
@@ -42,6 +43,9 @@ from django_leasequeue.worker.threads import without_tracing
 
 # Seconds between checks for expired leases and for prefetched jobs that haven't started.
 _HELD_JOB_CHECK_INTERVAL_SECONDS = 0.5
+# A child that has reached --max-jobs, but can't be replaced before it exits, waits for its
+# jobs until one of them is this many seconds old.
+_LONG_JOB_SECONDS = 5.0
 # Seconds allowed for storing the last outcomes in a graceful and in an immediate
 # shutdown. Jobs whose outcomes aren't stored by then run again.
 _OUTCOME_FLUSH_SECONDS, _IMMEDIATE_OUTCOME_FLUSH_SECONDS = 5.0, 1.0
@@ -93,6 +97,8 @@ class WorkerLoop:
         self._jobs_until_process_restart = options.max_jobs
         # The `clock.now()` time of the next check on running and prefetched jobs.
         self._next_held_job_check_at = 0.0
+        # A process counts as halted until its first successful claim.
+        self._is_halted = True
         self._has_row_locks = connections[
             options.database
         ].features.has_select_for_update
@@ -198,6 +204,7 @@ class WorkerLoop:
                 and not self._stop_state.process_replacement_reason
             ):
                 self._claim_and_start_jobs()
+                self._retire_after_max_jobs()
                 stall_watch.record_progress()
             self._idle_sleep.record_unavailable()
             if self._jobs_until_stop == 0:
@@ -261,7 +268,7 @@ class WorkerLoop:
         self._executor.queue_callbacks_for_killed_runs()
         self._share_sweeper.sweep_if_due(is_busy=bool(self._held_runs))
         limit = self._executor.get_max_jobs_to_claim()
-        for remaining in (self._jobs_until_stop, self._jobs_until_process_restart):
+        for remaining in (self._jobs_until_stop, self._get_jobs_left_in_process()):
             limit = limit if remaining is None else min(limit, remaining)
         solo = self._isolation_policy.should_claim_isolated_job(len(self._held_runs))
         if limit < 1 and self._executor.is_queue_empty:
@@ -269,6 +276,7 @@ class WorkerLoop:
             self._executor.is_queue_empty = False
             return
         if limit < 1 or solo is None:
+            self._set_halted(self._executor.free_capacity > 0)
             self._idle_sleep.record_unavailable()
             sweep_in = self._share_sweeper.seconds_until_sweep
             self._wakeup.sleep(min(_HELD_JOB_CHECK_INTERVAL_SECONDS, sweep_in))
@@ -281,6 +289,7 @@ class WorkerLoop:
         claim = self._claimer.claim(
             1 if solo else limit, solo, self._executor.free_capacity
         )
+        self._set_halted(claim is None or _has_missed_due_jobs(claim))
         if claim is None:
             self._idle_sleep.record_unavailable()
             return
@@ -374,8 +383,30 @@ class WorkerLoop:
             self._jobs_until_process_restart = max(
                 self._jobs_until_process_restart - claimed, 0
             )
-            if self._jobs_until_process_restart == 0:
-                self._stop_state.retire(f"it has run {self._options.max_jobs} jobs")
+            self._retire_after_max_jobs()
+
+    def _retire_after_max_jobs(self) -> None:
+        """Retire at --max-jobs, unless the next child would have to wait for running jobs."""
+        stop, max_jobs = self._stop_state, self._options.max_jobs
+        # --max-jobs 1 promises each job a fresh process.
+        if self._jobs_until_process_restart == 0 and (
+            stop.can_be_replaced or not self._held_runs or max_jobs == 1
+        ):
+            stop.retire(f"it has run {max_jobs} jobs")
+
+    def _get_jobs_left_in_process(self) -> int | None:
+        """Return how many more jobs --max-jobs allows, or None for any number."""
+        if self._jobs_until_process_restart == 0 and any(
+            clock.now() - run.received_at >= _LONG_JOB_SECONDS
+            for run in self._held_runs.get_runs_without_locking()
+        ):
+            return None
+        return self._jobs_until_process_restart
+
+    def _set_halted(self, is_halted: bool) -> None:
+        if is_halted != self._is_halted:
+            self._is_halted = is_halted
+            self._supervisor_link.report_halted(is_halted)
 
     def _check_held_jobs(self) -> None:
         """Detect expired leases, release jobs that haven't started, and check dependencies."""
@@ -433,6 +464,7 @@ class WorkerLoop:
 
     def _wait_for_running_jobs(self) -> None:
         """Wait for running jobs until the shutdown timeout or an immediate shutdown."""
+        detector = DeadlockDetector()
         while (
             len(self._held_runs) and self._stop_state.level is not StopLevel.IMMEDIATE
         ):
@@ -443,6 +475,11 @@ class WorkerLoop:
                 return
             self._check_held_jobs()
             self._executor.queue_callbacks_for_killed_runs()
+            self._set_halted(
+                self._executor.free_capacity > 0 and self._jobs_until_stop != 0
+            )
+            if self._executor.timeout_policy.is_replacing_process:
+                self._stop_if_deadlocked(detector)
             remaining = (
                 self._stop_state.get_deadline(self._options.shutdown_timeout)
                 - clock.now()
@@ -450,6 +487,21 @@ class WorkerLoop:
             if remaining <= 0:
                 return
             self._wakeup.sleep(min(remaining, _HELD_JOB_CHECK_INTERVAL_SECONDS))
+
+    def _stop_if_deadlocked(self, detector: DeadlockDetector) -> None:
+        runs = self._held_runs.get_unfinished_runs()
+        if detector.is_deadlocked(runs):
+            has_callbacks = len(self._held_runs) > len(runs)
+            self._stop_state.request(
+                StopLevel.GRACEFUL if has_callbacks else StopLevel.IMMEDIATE,
+                "they wait for a lock that an interrupted task may have left held",
+            )
+
+
+def _has_missed_due_jobs(claim: ClaimResult) -> bool:
+    """Return whether a claim achieved nothing although jobs are due."""
+    has_progress = claim.jobs or claim.processed_jobs_waiting_for_limits
+    return not (has_progress or _has_emptied_queue(claim, 1))
 
 
 def _has_emptied_queue(claim: ClaimResult, limit: int) -> bool:

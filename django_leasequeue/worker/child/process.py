@@ -269,6 +269,9 @@ def _handle_control_message(
             stop.request(StopLevel.GRACEFUL, why)
         case {"do": "retire", "why": why}:
             stop.retire(why)
+        case {"do": "replaceable", "value": value}:
+            stop.can_be_replaced = value
+            wakeup.wake()
         case {"do": "leave"}:
             stop.request(StopLevel.IMMEDIATE, "immediate shutdown")
         case {"do": "killed"}:

@@ -117,6 +117,14 @@ def get_task_stack(
     return [] if job.thread_id is None else locations
 
 
+def get_innermost_frames(job: ClaimedJob) -> Stack:
+    """Return the last frame of a run's thread, and of the call that the run waits for."""
+    thread_id = job.thread_id or 0
+    if (frame := get_current_frames().get(thread_id)) is None:
+        return []
+    return [frame, *_StackCollector(job).get_main_stack(thread_id, job.event_loop)[-1:]]
+
+
 def call_in_helper_thread(job: ClaimedJob | None, call: Callable[[], T]) -> T:
     """Call `call`, and include this thread in the job's stack meanwhile."""
     _jobs_by_helper_thread[threading.get_ident()] = job

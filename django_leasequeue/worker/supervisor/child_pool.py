@@ -11,7 +11,10 @@ from dataclasses import replace
 from django_leasequeue import clock
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.supervisor.child_process import ChildProcess
+from django_leasequeue.worker.supervisor.child_process import (
+    ChildProcess,
+    is_process_suspended,
+)
 
 # With --drain, give up after this many child processes in a row die before starting a job.
 _MAX_FAILED_STARTS = 5
@@ -128,6 +131,12 @@ class ChildSlot:
         )
         return count < (MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS if after_timeout else 1)
 
+    def tell_child_if_replaceable(self) -> None:
+        """Tell the child whether a replacement would start if it stopped at --max-jobs."""
+        if self.child is not None:
+            value = self.can_retire_another_child(after_timeout=False)
+            self.child.send({"do": "replaceable", "value": value})
+
     def replace_child(self) -> None:
         """Schedule a replacement for the current child, which keeps running until its jobs end."""
         assert self.child is not None
@@ -196,6 +205,19 @@ class ChildPool:
             for slot in self._slots
             for child in (slot.child, *slot.retiring_children)
             if child is not None
+        ]
+
+    def get_halted_slots(self) -> list[int]:
+        """Return the numbers of the slots that should take jobs but don't. Thread-safe."""
+        return [
+            slot.number
+            for slot in self._slots
+            if not (slot.is_for_isolated_jobs or slot.needs_no_more_children)
+            and (
+                (child := slot.child) is None
+                or child.is_halted
+                or is_process_suspended(child.pid)
+            )
         ]
 
     def get_slot(self, child: ChildProcess) -> ChildSlot:
@@ -315,6 +337,7 @@ class ChildPool:
             logger.error("Could not start child %s: %s", slot.number, error)
             return None
         slot.child, slot.next_child_start_at = child, None
+        slot.tell_child_if_replaceable()
         return child
 
 

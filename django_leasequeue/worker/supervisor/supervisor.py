@@ -94,7 +94,12 @@ class Supervisor:
         self._child_pool = ChildPool(options, self._on_child_exit)
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self._drain_progress = progress
-        self._heartbeat = Heartbeat(options)
+        self._heartbeat = Heartbeat(
+            options,
+            lambda: (
+                [] if self.stop.is_requested else self._child_pool.get_halted_slots()
+            ),
+        )
         self._lease_keeper = LeaseKeeper(
             options.database, self._lease_table, self, self._heartbeat
         )
@@ -400,6 +405,7 @@ class Supervisor:
             child.record_stuck_runs()
         if child.was_replaced:
             slot.retiring_children.remove(child)
+            slot.tell_child_if_replaceable()
             slot.children_awaiting_job_release += 1
         else:
             slot.child = None
@@ -575,12 +581,17 @@ class Supervisor:
                 self._lease_keeper.add_stack_reply(request_id, reply)
             case {"do": "idle"}:
                 child.is_idle = not child.may_have_missed_jobs
+            case {"do": "halted", "value": is_halted}:
+                child.is_halted = is_halted
+                if slot.child is child:
+                    self._heartbeat.reset_halt(slot.number)
             case {"do": "usage", "counts": counts}:
                 child.usage = ThreadUsage(*counts)
             case {"do": "tasks", "names": names}:
                 child.task_names += names
             case {"do": "ready", "name": name}:
                 child.worker_name, self._was_any_child_ready = name, True
+                child.is_halted = message.get("halted", False)
                 child.can_report_stacks = message.get("stacks", False)
                 self._heartbeat.register(
                     name, child.pid, child.task_names, lambda: child.usage
