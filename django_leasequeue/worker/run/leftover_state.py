@@ -32,7 +32,7 @@ def pop_abandoned_connections() -> list[Any]:
         connection
         for connection, thread in _project_threads_by_connection.copy().items()
         if thread not in threading.enumerate()
-        and _project_threads_by_connection.pop(connection, None)
+        and _project_threads_by_connection.pop(connection, None) is thread
     ]
 
 
