@@ -1,0 +1,12 @@
+"""The Celery app and its task."""
+
+from celery import Celery
+
+from tests.functions.project.calls import call
+
+app = Celery(broker="leasequeue://", backend="leasequeue://")
+
+
+@app.task(acks_late=True)
+def run(name, url):
+    return call(name, url)
