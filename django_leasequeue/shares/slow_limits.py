@@ -3,7 +3,8 @@
 Turns lie before the oldest job that takes part in them. If that were an old job behind a
 slow rate, all new jobs with a share would pass the older jobs of other queues, and those
 without a share. So the jobs of such a *slow limit* take turns among themselves, ahead of
-the others. That is fair for as long as they start less often than the others.
+the others. That is fair for as long as they start less often than the others. For the same
+reason, those jobs are split again if some of their limits are slower still.
 """
 
 from collections import defaultdict
@@ -31,14 +32,13 @@ class SlowLimits:
         # They may have used up their allowance under the previous sweeper.
         self._lead = _MAX_LEAD
         self._previous_jobs: list[SharedJobRow] = []
+        self._slower: SlowLimits | None = None
 
     def __bool__(self) -> bool:
         return bool(self._limit_ids)
 
-    def split(
-        self, jobs: list[SharedJobRow]
-    ) -> tuple[list[SharedJobRow], list[SharedJobRow]]:
-        """Return the ordinary jobs, and those with a slow limit. Call this once per sweep."""
+    def split(self, jobs: list[SharedJobRow]) -> list[list[SharedJobRow]]:
+        """Return the ordinary jobs, and then ever slower groups. Call this once per sweep."""
         previous, self._previous_jobs = self._previous_jobs, jobs
         if self._limit_ids:
             remaining = {job.id for job in jobs}
@@ -53,9 +53,10 @@ class SlowLimits:
             ordinary, slow = self._partition(jobs)
             if ordinary and slow:
                 self._limit_ids &= set().union(*map(_get_limit_ids, slow))
-                return ordinary, slow
-        self._limit_ids, self._lead = set(), 0.0
-        return jobs, []
+                self._slower = self._slower or SlowLimits()
+                return [ordinary, *self._slower.split(slow)]
+        self._limit_ids, self._lead, self._slower = set(), 0.0, None
+        return [jobs]
 
     def _partition(
         self, jobs: list[SharedJobRow]

@@ -108,28 +108,29 @@ class _LaneSweeper:
         turn_count = sum(job.has_turn for job in backlog.jobs)
         self._resize_window(backlog.jobs, turn_count)
         yield from backlog.read(self._window if needs_window else 0)
-        jobs, slow_jobs = self.slow_limits.split(backlog.jobs)
+        groups = self.slow_limits.split(backlog.jobs)
         pinned: set[db.SharedJobRow] = set()
         if any(job.concurrency_key for job in backlog.jobs):
-            contenders = split_into_contenders(jobs) + split_into_contenders(slow_jobs)
+            contenders = [c for group in groups for c in split_into_contenders(group)]
             pinned = find_pinned_jobs(
                 db.ShareStatements(self._rows),
                 self._lane,
                 contenders,
                 backlog.read_until,
             )
-            jobs = [job for job in jobs if job not in pinned]
-            slow_jobs = [job for job in slow_jobs if job not in pinned]
+            groups = [[job for job in group if job not in pinned] for group in groups]
             yield False
+        jobs, *slow_groups = groups
         moves = withdraw_turns([*pinned]) + self._plan(
             jobs, backlog.rounds, is_contended
         )
         turns = _get_turns_after(moves, jobs)
         self._last_turn = max(turns, default=self._last_turn)
-        if slow_jobs:
+        for slow_jobs in filter(None, slow_groups):
             before = min(turns, default=None)
             moves += plan_turns(slow_jobs, backlog.rounds, before=before)
-        self._turn_count = len(turns) + len(_get_turns_after(moves, slow_jobs))
+            turns += _get_turns_after(moves, slow_jobs)
+        self._turn_count = len(turns)
         yield from self._writer.write(moves)
 
     def _plan(

@@ -140,3 +140,25 @@ def test_search_for_earlier_jobs_doesnt_read_the_backlog():
     assert len(statements) == 4
     for statement in statements:
         assert statement.rows_read < 300, statement.plan
+
+
+def test_stuck_share_doesnt_let_jobs_pass_others_at_another_slow_limit(monkeypatch):
+    monkeypatch.setattr(sweep_module, "MIN_WINDOW", 200)
+    pair = Concurrency("pair", limit=2)
+    select(flood("h", 5, concurrency="h")).update(run_at=db.DatabaseNow(-7200))
+    flood("-", 2, concurrency=pair)
+    *_, running = claim()
+    select(flood("a", 2, concurrency=pair)).update(run_at=db.DatabaseNow(-3600))
+    select(flood("-", concurrency=pair)).update(run_at=db.DatabaseNow(-1800))
+    flood("a", 15, concurrency=pair)
+    assert not claim()
+    flood("f", 80)
+    sweeper, started = new_sweeper(), ""
+    for _ in range(9):
+        sweeper.sweep()
+        assert keys(claim(4)) == "ffff"
+        sweeper.sweep()
+        settle_with_retry(running)
+        [running] = [job for job in claim(3) if keys([job]) != "f"]
+        started += keys([running])
+    assert "-" in started
