@@ -1,9 +1,11 @@
 """Cancel the SQL statement that another thread or process is running."""
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from typing import Any
+from contextlib import closing, contextmanager, suppress
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
+from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue.private_api.connections import (
@@ -17,6 +19,45 @@ _CANCEL_TIMEOUT_SECONDS = 2
 _POSTGRES_STATUS_ACTIVE = 1
 # ER_NO_SUCH_THREAD
 _MYSQL_NO_SUCH_SESSION = 1094
+# SQL for a name that tells a server from its replicas, and for the session's id.
+_IDENTITY_SQL = {
+    "postgresql": "SELECT EXTRACT(EPOCH FROM PG_POSTMASTER_START_TIME())::text, PG_BACKEND_PID()",
+    "mysql": "SELECT CONCAT(@@hostname, ':', @@port), CONNECTION_ID()",
+}
+_servers_by_driver = WeakKeyDictionary[Any, str | None]()
+
+
+class Session(NamedTuple):
+    """A database session. Its id is unique only on its server, which is None if unknown."""
+
+    alias: str
+    id: int
+    server: str | None = None
+
+
+def identify_session(
+    connection: BaseDatabaseWrapper, may_query: bool = True
+) -> Session | None:
+    """Return an open connection's session, if it has an id. The first call runs a query."""
+    if get_server_session_id(connection) is None:
+        return None
+    # A query must not begin or disturb the project's transaction.
+    may_query = may_query and connection.autocommit
+    if may_query and connection.connection not in _servers_by_driver:
+        with suppress(Error), connection.cursor() as cursor:
+            cursor.execute(_IDENTITY_SQL[connection.vendor])
+            server, session = cursor.fetchone()
+            # A proxy that has its own ids routes the cancel itself.
+            is_direct = session == get_server_session_id(connection)
+            _servers_by_driver[connection.connection] = server if is_direct else None
+    # Django's health check may have replaced or closed the connection.
+    if connection.connection is None or not (
+        session := get_server_session_id(connection)
+    ):
+        return None
+    return Session(
+        connection.alias, session, _servers_by_driver.get(connection.connection)
+    )
 
 
 def get_server_session_id(connection: BaseDatabaseWrapper) -> int | None:
@@ -34,14 +75,14 @@ def get_server_session_id(connection: BaseDatabaseWrapper) -> int | None:
 
 
 def cancel_statement(
-    connection: BaseDatabaseWrapper, session: int | None, is_thread_idle: bool
+    connection: BaseDatabaseWrapper, session: Session | None, is_thread_idle: bool
 ) -> None:
     """Cancel the running statement, if any, on another thread's connection.
 
     The caller must keep that thread from closing the connection meanwhile. The driver's
     errors are propagated.
 
-    - `session` is the server's id for the connection. Read it before the statement
+    - `session` comes from identify_session(). Read it before the statement
       begins, because mysqlclient rejects calls on a busy connection.
     - `is_thread_idle` is true if the other thread is known not to be inside a call to
       the database driver.
@@ -62,14 +103,14 @@ def cancel_statement(
     elif is_thread_idle:
         return
     elif connection.vendor == "mysql" and session is not None:
-        with _cursor_on_new_connection(connection) as cursor:
-            _kill_query(connection, cursor, session)
+        with _cursor_on_new_connection(connection, session.server) as cursor:
+            _kill_query(connection, cursor, session.id)
     elif connection.vendor == "sqlite":
         driver.interrupt()
 
 
 def cancel_session_statement(
-    connection: BaseDatabaseWrapper, session: int, min_age: float
+    connection: BaseDatabaseWrapper, session: Session, min_age: float
 ) -> None:
     """Cancel the running statement, if any, in the database session of a dead process.
 
@@ -77,12 +118,12 @@ def cancel_session_statement(
     is not cancelled. Only the settings of `connection` are used. The driver's errors
     are propagated.
     """
-    with _cursor_on_new_connection(connection) as cursor:
+    with _cursor_on_new_connection(connection, session.server) as cursor:
         if connection.vendor == "postgresql":
             cursor.execute(
                 "SELECT PG_CANCEL_BACKEND(pid) FROM pg_stat_activity WHERE pid = %s "
                 "AND backend_start <= CLOCK_TIMESTAMP() - %s * INTERVAL '1 second'",
-                [session, min_age],
+                [session.id, min_age],
             )
             return
         # Don't kill an unrelated session that has been given the same id. MySQL only
@@ -90,7 +131,7 @@ def cancel_session_statement(
         # enough. Its uptime is rounded down to whole seconds.
         cursor.execute("SHOW GLOBAL STATUS LIKE 'Uptime'")
         if int(cursor.fetchone()[1]) + 1 >= min_age:
-            _kill_query(connection, cursor, session)
+            _kill_query(connection, cursor, session.id)
 
 
 def _kill_query(connection: BaseDatabaseWrapper, cursor: Any, session: int) -> None:
@@ -103,7 +144,9 @@ def _kill_query(connection: BaseDatabaseWrapper, cursor: Any, session: int) -> N
 
 
 @contextmanager
-def _cursor_on_new_connection(connection: BaseDatabaseWrapper) -> Iterator[Any]:
+def _cursor_on_new_connection(
+    connection: BaseDatabaseWrapper, server: str | None
+) -> Iterator[Any]:
     """Yield a driver cursor on a new connection with the same settings and short timeouts."""
     # Bypass the pool, which may be exhausted by the statements that need to be cancelled.
     other = copy_without_pool(connection)
@@ -116,4 +159,8 @@ def _cursor_on_new_connection(connection: BaseDatabaseWrapper) -> Iterator[Any]:
         }
     driver = open_driver_connection(other)
     with closing(driver), closing(driver.cursor()) as cursor:
+        if server is not None:
+            cursor.execute(_IDENTITY_SQL[other.vendor])
+            if cursor.fetchone()[0] != server:
+                raise Error("A new connection reached another server than the run's.")
         yield cursor

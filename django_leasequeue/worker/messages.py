@@ -33,6 +33,7 @@ from typing import Any, Protocol
 from uuid import UUID
 
 from django_leasequeue import clock
+from django_leasequeue.db.statement_cancel import Session
 from django_leasequeue.jobs.claimed_job import (
     ClaimedJob,
     group_by_lease_terms,
@@ -236,7 +237,7 @@ def _create_anonymous_file() -> int:
 # A callback that updates the supervisor about a run that has a timeout. Its arguments
 # are the seconds by which to postpone killing the child, and the run's database
 # sessions as (alias, id).
-RunUpdateCallback = Callable[[float, list[tuple[str, int]]], None]
+RunUpdateCallback = Callable[[float, list[Session]], None]
 
 
 class SupervisorLink(Protocol):
@@ -484,11 +485,15 @@ class PipeToSupervisor:
             message["thread"] = job.thread_id, code.co_filename, code.co_name
         self._sender.send(message, _SEND_TIMEOUT_SECONDS)
 
-        def update(postponed: float, sessions: list[tuple[str, int]]) -> None:
+        def update(postponed: float, sessions: list[Session]) -> None:
             # Add the delay to "deadline" as well, because older supervisors ignore the
             # "postponed" key.
             changes = {"deadline": deadline + postponed, "postponed": postponed}
-            self._sender.send({**message, **changes, "sessions": sessions})
+            # Older supervisors accept only pairs as "sessions".
+            pairs, servers = [s[:2] for s in sessions], [s.server for s in sessions]
+            self._sender.send(
+                {**message, **changes, "sessions": pairs, "servers": servers}
+            )
 
         return update
 

@@ -11,8 +11,10 @@ from django.db import Error, connection, connections, transaction
 
 from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import (
+    Session,
     cancel_session_statement,
-    get_server_session_id,
+    cancel_statement,
+    identify_session,
 )
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.jobs.settle import SettleStatus
@@ -291,7 +293,7 @@ def running_in_thread(slow):
 
     def send():
         connection.ensure_connection()
-        session.set_result(get_server_session_id(connection))
+        session.set_result(identify_session(connection))
         try:
             slow.run()
         except Error:
@@ -306,7 +308,7 @@ def running_in_thread(slow):
 def test_the_supervisor_cancels_the_statement_of_a_killed_run(slow_statement):
     job = JobFactory(leased=True)
     with running_in_thread(slow_statement) as (session, thread):
-        sessions = (("default", session),)
+        sessions = (session,)
         timed = RunWithTimeout(
             job.processing_token, job.id, 1, clock.now(), 0, 0, sessions
         )
@@ -329,5 +331,27 @@ def test_newer_session_with_the_same_id_is_not_cancelled(slow_statement):
 
 
 @pytest.mark.usefixtures("skip_on_sqlite")
+def test_session_with_the_same_id_on_another_server_is_not_cancelled(slow_statement):
+    connection.ensure_connection()
+    with running_in_thread(slow_statement) as (session, thread):
+        elsewhere = session._replace(server=session.server + "0")
+        with pytest.raises(Error, match="another server"):
+            cancel_session_statement(connection, elsewhere, min_age=0)
+        if connection.vendor == "mysql":
+            with pytest.raises(Error, match="another server"):
+                cancel_statement(connection, elsewhere, is_thread_idle=False)
+        slow_statement.__exit__()
+        assert thread.result() is None
+
+
+@pytest.mark.usefixtures("skip_on_sqlite")
+def test_server_is_identified_once_for_each_connection(django_assert_num_queries):
+    connection.ensure_connection()
+    session = identify_session(connection)
+    with django_assert_num_queries(0):
+        assert identify_session(connection) == session
+
+
+@pytest.mark.usefixtures("skip_on_sqlite")
 def test_cancelling_an_ended_session_does_not_raise():
-    cancel_session_statement(connection, 2_000_000_000, min_age=0)
+    cancel_session_statement(connection, Session("default", 2_000_000_000), min_age=0)

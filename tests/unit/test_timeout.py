@@ -12,6 +12,7 @@ import pytest
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze, clock
 from django_leasequeue.backoff import Fixed
+from django_leasequeue.db.statement_cancel import Session
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -632,12 +633,13 @@ def test_child_reports_the_kill_time_and_retry_delay(given, fields, wait):
 def test_an_update_postpones_the_kill_for_old_supervisors_too():
     pipe, job = FakeReportPipe(), make_claimed_job()
     update = pipe.reports.report_timed_task_started(job, options(timeout=2), 100.0)
-    update(7.0, [("default", 12)])
+    update(7.0, [Session("default", 12, "db1")])
+    assert [tuple(pair) for pair in pipe.lines[-1]["sessions"]] == [("default", 12)]
     # Earlier releases kill at the reported deadline plus TIMEOUT_GRACE_SECONDS.
     assert pipe.lines[-1]["deadline"] == 107.0
     [run] = pipe.read_timed_runs()
     assert (run.deadline, run.kill_process_at) == (100.0, 107.0 + TIMEOUT_GRACE_SECONDS)
-    assert run.database_sessions == (("default", 12),)
+    assert run.database_sessions == (("default", 12, "db1"),)
 
 
 def test_reported_stack_and_log_survive_an_update():

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Sequence
 
 from django_leasequeue import clock
+from django_leasequeue.db.statement_cancel import Session
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import FrameLocation
@@ -140,7 +141,7 @@ class _SupervisedTimeLimit(RunTimeLimit):
         # would take the run for unfinished and kill this process.
         self._supervisor_update_lock = threading.Lock()
         self._kill_delay_seconds = self._next_kill_delay_update_seconds = 0.0
-        self._reported_database_sessions: list[tuple[str, int]] = []
+        self._reported_database_sessions: list[Session] = []
         self._has_reported_overdue = False
 
     @property

@@ -30,7 +30,9 @@ class InterruptibleBlock(BlockInterrupter):
         self, on_interrupt: Callable[[], None], canceller: StatementCanceller | None
     ) -> None:
         super().__init__(on_interrupt)
-        self._statement_canceller = canceller or StatementCanceller(lambda: None)
+        self._statement_canceller = canceller or StatementCanceller(
+            lambda: None, may_query=False
+        )
         self._connection_tracking: AbstractContextManager[None] | None = None
         self._unsent_errors: deque[BaseException] = deque()
         # The first request() acquires this lock and starts the thread. It is never released.

@@ -27,8 +27,9 @@ from django.db.backends.signals import connection_created
 
 from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import (
+    Session,
     cancel_statement,
-    get_server_session_id,
+    identify_session,
 )
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.private_api.connections import get_execute_wrappers
@@ -79,12 +80,13 @@ class StatementCanceller:
     """Cancels the SQL statements of one run when it times out.
 
     `on_session()` is called whenever the run starts using another database session.
+    `may_query` must be false if tracking begins while the task may be using a connection.
     """
 
-    def __init__(self, on_session: Callable[[], None]) -> None:
-        self._on_new_session = on_session
+    def __init__(self, on_session: Callable[[], None], may_query: bool = True) -> None:
+        self._on_new_session, self._may_query = on_session, may_query
         # The server-side session id of each connection that the run has used.
-        self._session_ids: dict[Any, int] = {}
+        self._session_ids: dict[Any, Session] = {}
         # The connections of each thread that is inside track_connections(), by thread id.
         self._connections_by_thread: dict[int, list[Any]] = {}
         # Keeps cancel() from running at the same time as the cleanup in
@@ -134,12 +136,9 @@ class StatementCanceller:
                     get_execute_wrappers(connection).remove(self._execute_wrapper)
 
     @property
-    def database_session_ids(self) -> list[tuple[str, int]]:
-        """The alias and server-side session id of each connection that the run has used."""
-        return [
-            (connection.alias, session)
-            for connection, session in self._session_ids.copy().items()
-        ]
+    def database_session_ids(self) -> list[Session]:
+        """The session of each connection that the run has used."""
+        return list(self._session_ids.copy().values())
 
     @property
     def has_open_transaction(self) -> bool:
@@ -208,7 +207,7 @@ class StatementCanceller:
         if self._execute_wrapper not in get_execute_wrappers(connection):
             get_execute_wrappers(connection).insert(0, self._execute_wrapper)
         try:
-            session = get_server_session_id(connection)
+            session = identify_session(connection, self._may_query)
         except connection.Database.Error:
             return  # The connection is broken, so it has no statement to cancel.
         if session is not None and self._session_ids.get(connection) != session:

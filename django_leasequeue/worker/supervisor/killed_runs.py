@@ -8,6 +8,7 @@ released by orphaned_jobs.OrphanedJobs.
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
+from itertools import zip_longest
 from threading import Event, Thread
 from typing import Any
 from uuid import UUID, uuid4
@@ -17,7 +18,7 @@ from django.db.models import ExpressionWrapper, F, TextField
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.db.statement_cancel import cancel_session_statement
+from django_leasequeue.db.statement_cancel import Session, cancel_session_statement
 from django_leasequeue.exceptions import JobTimeout, UnknownTask
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -73,8 +74,8 @@ class RunWithTimeout:
     retry_delay_seconds: float | None
     # Seconds by which the child has asked to delay being killed; see child/timeout_policy.py.
     kill_delay_seconds: float = 0.0
-    # The run's open database sessions as (database alias, session id), as of `reported_at`.
-    database_sessions: tuple[tuple[str, int], ...] = ()
+    # The run's open database sessions, as of `reported_at`.
+    database_sessions: tuple[Session, ...] = ()
     reported_at: float = field(default_factory=clock.now, compare=False)
     # None if the child is an earlier release, or the task isn't a Python function.
     thread: TaskThread | None = None
@@ -86,6 +87,7 @@ class RunWithTimeout:
     def from_message(cls, report: dict[str, Any]) -> "RunWithTimeout":
         """Build a RunWithTimeout from the "began" message that a child process sent."""
         postponed = report.get("postponed", 0.0)
+        sessions = zip_longest(report.get("sessions", ()), report.get("servers", ()))
         return cls(
             UUID(report["token"]),
             report["id"],
@@ -93,7 +95,7 @@ class RunWithTimeout:
             report["deadline"] - postponed,
             report["wait"],
             postponed,
-            tuple((alias, session) for alias, session in report.get("sessions", ())),
+            tuple(Session(alias, pk, server) for (alias, pk), server in sessions),
             thread=TaskThread(*report["thread"]) if "thread" in report else None,
         )
 
@@ -190,12 +192,12 @@ class TimedOutRun:
         )
 
     def _send_sql_cancel_requests(self) -> None:
-        for alias, session in self.run.database_sessions:
+        for session in self.run.database_sessions:
             age = clock.now() - self.run.reported_at
             try:
-                cancel_session_statement(connections[alias], session, age)
+                cancel_session_statement(connections[session.alias], session, age)
             except Exception as error:
-                log_cancel_failure(alias, error)
+                log_cancel_failure(session.alias, error)
 
     def _build_timeout_outcome(self, job: ClaimedJob) -> Outcome:
         error = JobTimeout(self.run.timeout, killed_after=self.elapsed_seconds)
