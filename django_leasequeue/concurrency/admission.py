@@ -11,6 +11,7 @@ from django.db.models import QuerySet
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency.rivals import RivalFinder, SortKey
 from django_leasequeue.concurrency.slots import (
     PENDING_JOBS_FILTER,
     SlotHolder,
@@ -24,6 +25,7 @@ from django_leasequeue.concurrency.slots import (
 )
 from django_leasequeue.concurrency.waiting_lines import (
     LockedWaitingLines,
+    iter_next_job_ids,
     request_wake_for_freed_slots,
 )
 from django_leasequeue.fields import decode_json_column
@@ -55,21 +57,28 @@ class _ConcurrencyKeyState:
     # The queue for which the key's row was locked, and the sort key of the first job
     # that waited for this key there. None if no job did.
     queue: str
-    first_waiting_job: tuple[int, db.RawTimestamp, int] | None
+    first_waiting_job: SortKey | None
     # Since the last claim, the periodic check for missed wake-ups has unblocked a job.
     has_recently_woken_job: bool
+    has_jobs_in_line: bool
+    # The sort key of the latest job among those that were running.
+    last_holder: SortKey | None
     needs_saving: bool = False
     # The ids of waiting jobs that this claim has unblocked, because they should run
     # before a job that it was about to start.
     woken_job_ids: set[int] = field(default_factory=set)
+    # The key's rivals (see rivals.py), and the ids of those ahead of the job being checked.
+    rivals: list[SortKey] = field(default_factory=list)
+    rival_ids_ahead: set[int] = field(default_factory=set)
 
     def has_no_free_slot_for(self, job: db.ClaimedJobRow, limit: int) -> bool:
         """Return whether starting the job would exceed `limit` for this concurrency key.
 
-        Other jobs that this claim has just unblocked are counted as running, so that
-        this job can't take their place.
+        Other jobs that this claim has just unblocked and earlier rivals are counted as
+        running, so that this job can't take their place.
         """
-        return len(self.slot_holders) + len(self.woken_job_ids - {job.id}) >= limit
+        ahead = (self.woken_job_ids | self.rival_ids_ahead) - {job.id}
+        return len(self.slot_holders) + len(ahead) >= limit
 
     def may_have_waiting_job_before(self, job: db.ClaimedJobRow) -> bool:
         """Return False if no blocked job with this concurrency key should start before `job`."""
@@ -103,6 +112,7 @@ class LimitEnforcer:
     def __init__(
         self,
         rows: QuerySet[Job],
+        rival_finder: RivalFinder,
         manage_waiting: bool = True,
         contended: set[int] | None = None,
     ) -> None:
@@ -113,9 +123,12 @@ class LimitEnforcer:
         self._contended_limit_count_at_start = len(self._contended_limit_ids)
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
         self._statements = db.LimitStatements(rows)
+        self._rival_finder = rival_finder
+        # Suspects that held a slot. They may have been recovered since the claim's poll.
+        self._recovered_job_ids: set[int] = set()
         # The state of each concurrency key whose database row this transaction has locked.
         self._locked_slots_by_key: dict[str, _ConcurrencyKeyState] = {}
-        # Concurrency keys for which this claim has marked at least one job as blocked.
+        # Concurrency keys for which this claim has blocked a job, or left a slot unused.
         self._keys_without_free_slots: set[str] = set()
         # Jobs that were skipped because another worker has locked the row of one of their limits.
         self._skipped_job_ids: set[int] = set()
@@ -192,6 +205,8 @@ class LimitEnforcer:
         if keys:
             self._lock_slot_rows(keys, jobs[0].queue)
         others = [job for job in jobs if job.id not in limits]
+        if keys and self._should_block_and_wake_jobs:
+            self._load_rivals(jobs, others)
         admitted, query_again = self._apply_single_key_limits(others, max_jobs)
         if limits:
             limited = [job for job in jobs if job.id in limits]
@@ -213,6 +228,24 @@ class LimitEnforcer:
             and self._should_block_and_wake_jobs
             and not self.should_release_locks,
         )
+
+    def _load_rivals(
+        self, jobs: list[db.ClaimedJobRow], single_key_jobs: list[db.ClaimedJobRow]
+    ) -> None:
+        """Read the rivals of `jobs`. Without suspects and waiting lines, this takes no query."""
+        states, ids = self._locked_slots_by_key, set(self._recovered_job_ids)
+        # The waiting lines themselves keep the other jobs in order.
+        limits = {job.concurrency_key: job.concurrency_limit for job in single_key_jobs}
+        for key, slots in states.items():
+            slots.rivals = []
+            if slots.has_jobs_in_line and len(slots.slot_holders) < (
+                limits.get(key) or 0
+            ):
+                ids.update(iter_next_job_ids(self._job_queryset, key))
+        own_ids = {job.id for job in jobs}
+        for key, rival in self._rival_finder.find(ids, jobs[0].queue):
+            if key in states and rival[-1] not in own_ids:
+                states[key].rivals.append(rival)
 
     def _has_limit_locked_by_other_claim(
         self, job: db.ClaimedJobRow, limits: list[Limit]
@@ -264,7 +297,14 @@ class LimitEnforcer:
                 job, job_limits, in_order=self._should_block_and_wake_jobs
             )
             if blocking_limit is not None and self._should_block_and_wake_jobs:
-                lines.add_waiting_job(job, job_limits, blocking_limit)
+                slots = self._locked_slots_by_key.get(blocking_limit.key)
+                holder = slots.last_holder if slots else None
+                was_overtaken = holder is not None and holder > job.sort_key
+                lines.add_waiting_job(job, job_limits, blocking_limit, was_overtaken)
+                # Later jobs may have left the slots of its other keys to this job.
+                self._keys_without_free_slots.update(
+                    key.key for key in keys if key != blocking_limit
+                )
             elif blocking_limit is None and has_room:
                 lines.record_job_start(job, job_limits)
                 for key in keys:
@@ -272,12 +312,15 @@ class LimitEnforcer:
                 admitted.append(job)
         lines.save()
         self.has_blocked_or_woken_jobs |= lines.has_blocked_or_woken_jobs
-        self._used_slots_by_key |= lines.used_slots_by_key
+        for name, used in lines.used_slots_by_key.items():
+            kept = len(self._locked_slots_by_key[name].rival_ids_ahead)
+            self._used_slots_by_key[name] = used - kept
         return admitted
 
     def _count_used_slots(self, key: str) -> int:
-        return len(self._locked_slots_by_key[key].slot_holders) + len(
-            self._locked_slots_by_key[key].woken_job_ids
+        slots = self._locked_slots_by_key[key]
+        return len(slots.slot_holders) + len(
+            slots.woken_job_ids | slots.rival_ids_ahead
         )
 
     def _apply_single_key_limits(
@@ -307,8 +350,12 @@ class LimitEnforcer:
                 woken |= self._wake_earlier_waiting_jobs(job, key)
             if slots.has_no_free_slot_for(job, key.limit):
                 waiting.append(job)
+                # Saving lets the periodic check wake the job again at once. While the
+                # slot is kept for a rival, --drain would then never become idle.
                 slots.needs_saving |= (
-                    slots.has_recently_woken_job and self._should_block_and_wake_jobs
+                    slots.has_recently_woken_job
+                    and self._should_block_and_wake_jobs
+                    and not slots.rival_ids_ahead
                 )
             elif has_room:
                 slots.assign_slot_to(job)
@@ -334,10 +381,12 @@ class LimitEnforcer:
         """
         request_wake_for_freed_slots(self._job_queryset, self._used_slots_by_key)
         if self._keys_without_free_slots:
+            kept = {
+                key: len(self._locked_slots_by_key[key].rival_ids_ahead)
+                for key in self._keys_without_free_slots
+            }
             with ignore_database_errors():
-                wake_jobs_for_free_slots(
-                    self._job_queryset, self._keys_without_free_slots
-                )
+                wake_jobs_for_free_slots(self._job_queryset, kept)
 
     def _lock_slot_rows(self, keys: set[str], queue: str) -> None:
         """Lock the database rows of these concurrency keys, and load each key's running jobs.
@@ -348,7 +397,8 @@ class LimitEnforcer:
         locked: list[db.LockedSlotsRow] = []
         remaining = keys - self._locked_slots_by_key.keys()
         for _ in iter_slot_row_lock_attempts() if remaining else ():
-            locked += self._statements.lock_slots(remaining, queue)
+            line_ids = [get_waiting_line_id(key) for key in remaining]
+            locked += self._statements.lock_slots(remaining, line_ids, queue)
             remaining -= {row.key for row in locked}
             if remaining:
                 locked += self._create_slot_rows(remaining, queue)
@@ -382,20 +432,27 @@ class LimitEnforcer:
         sort_keys = {
             job.id: claim_sort_key(job.priority, job.run_at, job.id) for job in jobs
         }
+        self._recovered_job_ids.update(job.id for job in jobs if job.is_ready_suspect)
         for row in locked:
+            running = [holder for holder in holders[row.key] if holder in live]
             self._locked_slots_by_key[row.key] = _ConcurrencyKeyState(
-                [holder for holder in holders[row.key] if holder in live],
+                running,
                 queue,
                 sort_keys.get(row.first_waiting_job_id or 0),
                 bool(row.has_recently_woken_job),
+                bool(row.has_jobs_in_line),
+                max((sort_keys[pk] for pk, _ in running), default=None),
             )
 
     def _wake_earlier_waiting_jobs(self, job: db.ClaimedJobRow, key: Limit) -> bool:
         """Wake the jobs that wait for this concurrency key and should start before `job`.
 
-        Return whether any job was woken.
+        Also note the rivals that should. Return whether any job was woken.
         """
         slots, woken = self._locked_slots_by_key[key.key], False
+        slots.rival_ids_ahead = {
+            rival[-1] for rival in slots.rivals if rival < job.sort_key
+        }
         while slots.may_have_waiting_job_before(job) and not slots.has_no_free_slot_for(
             job, key.limit
         ):

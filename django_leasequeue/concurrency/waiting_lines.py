@@ -12,6 +12,8 @@ recent start times.
   "wakes" (unblocks) as many jobs from the front as the limit allows.
 - A woken job keeps its entry until it starts. So newer jobs can't overtake it, and
   checking a line twice is harmless.
+- If later jobs have taken another of its limits meanwhile, the job keeps its turn for a
+  while. Otherwise it could move between two busy lines forever.
 
 Entries are only changed while their line is locked. So cancelling, changing or deleting
 a job leaves its entries in place. They are deleted when they reach the front of the
@@ -33,7 +35,12 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import claim_sort_key
-from django_leasequeue.concurrency import Limit, parse_limits, slots
+from django_leasequeue.concurrency import (
+    Limit,
+    get_waiting_line_id,
+    parse_limits,
+    slots,
+)
 from django_leasequeue.concurrency.slots import (
     RETRY_SECONDS,
     waiting_lines_queryset,
@@ -66,6 +73,11 @@ MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = MICROS_PER_SECOND, 30 * MICROS_PER_SECOND
 # its last job start is too old to count towards the rate.
 _EMPTY_LINE_RETENTION_MICROS = 3600 * MICROS_PER_SECOND
 _USED_AT_PRECISION_MICROS = 60 * MICROS_PER_SECOND
+# The `awaits` of an entry whose job keeps its turn. Released workers delete such entries.
+_KEEPS_TURN = 0
+# A kept turn leaves a limit unused, so it lasts for only a part of the job's wait so far.
+# That part eventually outlasts any run that the job waits for.
+_KEPT_TURN_FRACTION, _MIN_KEPT_TURN_MICROS = 0.25, 10 * MICROS_PER_SECOND
 # The order of the jobs in a waiting line, and the index that provides it.
 WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")
 WAITING_JOB_INDEX_NAME = "leasequeue_line_order"
@@ -148,6 +160,8 @@ class LockedWaitingLines:
         self._entry_ids_to_delete: list[int] = []
         self._entries_to_create: list[WaitingJob] = []
         self._job_ids_to_block: list[int] = []
+        # The (waiting line id, queue) in which each of those jobs will wait.
+        self._joined_lines: set[tuple[int, str]] = set()
         # The ids of the waiting lines that have changed, or whose next check is due.
         # save() looks in these lines for jobs to unblock.
         self._line_ids_to_check: set[int] = set()
@@ -280,35 +294,51 @@ class LockedWaitingLines:
                 line.rate_window.record_job_start()
 
     def add_waiting_job(
-        self, job: db.ClaimedJobRow, limits: list[Limit], blocking_limit: Limit
+        self,
+        job: db.ClaimedJobRow,
+        limits: list[Limit],
+        blocking_limit: Limit,
+        was_overtaken: bool,
     ) -> None:
-        """Add the job to the waiting line of the limit that blocks it."""
+        """Add the job to the waiting line of the limit that blocks it.
+
+        `was_overtaken` is whether a later job holds a slot of that limit.
+        """
         self._job_ids_to_block.append(job.id)
         self.has_blocked_or_woken_jobs = True
         needed = {limit.waiting_line_id for limit in limits}
         rank, due, _ = self._get_job_sort_key(job.priority, job.run_at, job.id)
+        awaited = self._locked_lines_by_id[blocking_limit.waiting_line_id]
+        is_first_to_join = (awaited.pk, job.queue) not in self._joined_lines
+        self._joined_lines.add((awaited.pk, job.queue))
         for limit in limits:
             line = self._locked_lines_by_id[limit.waiting_line_id]
             had_entry = self._remove_job_from_line(line, job)
+            if blocking_limit.per is not None:
+                # Only jobs without this rate can overtake. No slot is kept for a rate.
+                was_overtaken = (
+                    limit.per is not None
+                    and awaited.has_waiting_jobs
+                    and line.pk not in awaited.shared_limit_ids
+                )
+            keeps_turn = (
+                had_entry and was_overtaken and is_first_to_join and line is not awaited
+            ) and all(
+                entry[:3] >= (rank, due, job.id)
+                for entry in self._get_first_entries(awaited, job.queue).values()
+            )
             # Suppose that the job has been waiting for limit A, and is now blocked by
             # limit B. Normally it gives up its place in A's line. But it keeps that
             # place if every job in A's line also has limit B. Otherwise all those jobs
             # would move to B's line one by one, and move back after each start.
             if limit != blocking_limit and not (
-                had_entry and blocking_limit.waiting_line_id in line.shared_limit_ids
+                keeps_turn or (had_entry and awaited.pk in line.shared_limit_ids)
             ):
                 line.jobs_moved_to_other_lines += had_entry
                 continue
             if not line.has_waiting_jobs:
-                (
-                    line.has_waiting_jobs,
-                    line.shared_limit_ids,
-                    line.used_at,
-                ) = (
-                    True,
-                    needed,
-                    self._now_micros,
-                )
+                line.has_waiting_jobs, line.shared_limit_ids = True, needed
+                line.used_at = self._now_micros
             line.shared_limit_ids = line.shared_limit_ids & needed
             entry = self._entry_queryset.model(
                 line=line.pk,
@@ -317,8 +347,12 @@ class LockedWaitingLines:
                 due=due,
                 job=job.id,
                 limit=limit.limit,
-                awaits=blocking_limit.waiting_line_id,
+                awaits=_KEEPS_TURN if keeps_turn else awaited.pk,
             )
+            if keeps_turn:
+                self._get_first_entries(line, job.queue)[job.id] = _WaitingJobEntry(
+                    rank, due, job.id, limit.limit, _KEEPS_TURN, pk=0
+                )
             self._entries_to_create.append(entry)
             self._line_ids_to_check.add(line.pk)
 
@@ -351,7 +385,7 @@ class LockedWaitingLines:
                 continue
             times = []
             for front, queue in (
-                self._iter_first_entries_per_queue(line)
+                _iter_first_entries_per_queue(self._job_queryset, line.pk)
                 if line.has_waiting_jobs
                 else ()
             ):
@@ -406,9 +440,8 @@ class LockedWaitingLines:
         # blocked because their row was locked. Without an entry, nothing would ever
         # unblock such a job.
         dropped_ids = stale - (blocked - woken)
-        dropped_ids |= {
-            entry.job for entry in front if entry.awaits not in line.shared_limit_ids
-        }
+        valid = {_KEEPS_TURN, *line.shared_limit_ids}
+        dropped_ids |= {entry.job for entry in front if entry.awaits not in valid}
         self._delete_entries([entry.pk for entry in front if entry.job in dropped_ids])
         if woken:
             line.used_at = max(line.used_at, self._now_micros)
@@ -445,7 +478,7 @@ class LockedWaitingLines:
 
         An entry records a job's place in the line for a limit, and isn't updated when
         the job changes. It is outdated if the job is no longer pending, has expired, or
-        now has a different queue, priority, due time or limit.
+        now has a different queue, priority, due time or limit, or has kept its turn too long.
         """
         by_job = {entry.job: entry for entry in entries}
         waiting = {
@@ -461,7 +494,15 @@ class LockedWaitingLines:
         for job in jobs.annotate(
             due=db.SortableTimestamp("run_at"), expired=expired
         ).values_list(
-            "pk", "blocked", "queue", "priority", "due", "limits", "expired", named=True
+            "pk",
+            "blocked",
+            "queue",
+            "priority",
+            "due",
+            "limits",
+            "expired",
+            "unblocked_at",
+            named=True,
         ):
             entry = by_job[job.pk]
             if job.blocked == Blocked.AWAITS_TURN_IN_LINE:
@@ -469,12 +510,19 @@ class LockedWaitingLines:
             if (
                 job.queue == queue
                 and not job.expired
+                and not self._has_lost_turn(entry, job.unblocked_at)
                 and self._get_job_sort_key(job.priority, job.due, job.pk) == entry[:3]
                 and Limit(line.key, entry.limit, line.rate_period_seconds)
                 in parse_limits(job.limits)
             ):
                 stale.remove(job.pk)
         return blocked, stale
+
+    def _has_lost_turn(self, entry: _WaitingJobEntry, woken: datetime | None) -> bool:
+        """Return whether the entry keeps a turn whose time is up."""
+        since = datetime_to_micros(woken) if woken else entry.due
+        allowed = max((since - entry.due) * _KEPT_TURN_FRACTION, _MIN_KEPT_TURN_MICROS)
+        return entry.awaits == _KEEPS_TURN and self._now_micros > since + allowed
 
     def _count_startable_jobs(self, line: _WaitingLineState, limits: list[int]) -> int:
         """Return how many waiting jobs may start now. `limits` has each job's limit, in order."""
@@ -512,39 +560,13 @@ class LockedWaitingLines:
         entry is read for each of them, to still have up to MAX_WOKEN_JOBS afterwards.
         """
         if line.has_waiting_jobs and queue not in line.first_entries_by_queue:
-            entries = self._read_entries(
-                line, MAX_WOKEN_JOBS + self._candidate_job_count, queue=queue
-            )
+            count = MAX_WOKEN_JOBS + self._candidate_job_count
+            entries = _read_entries(self._job_queryset, line.pk, count, queue=queue)
             removed_ids = set(self._entry_ids_to_delete)
             line.first_entries_by_queue[queue] = {
                 entry.job: entry for _, entry in entries if entry.pk not in removed_ids
             }
         return line.first_entries_by_queue.get(queue, {})
-
-    def _iter_first_entries_per_queue(
-        self, line: _WaitingLineState
-    ) -> Iterator[tuple[list[_WaitingJobEntry], str]]:
-        """Yield (first entries, queue) for each queue that has jobs in the waiting line.
-
-        Jobs are woken separately for each queue, because not every worker serves every
-        queue.
-        """
-        queue = ""
-        while entries := self._read_entries(line, MAX_WOKEN_JOBS, queue__gt=queue):
-            queue = entries[0][0]
-            yield [entry for name, entry in entries if name == queue], queue
-            if len(entries) < MAX_WOKEN_JOBS and entries[-1][0] == queue:
-                return
-
-    def _read_entries(
-        self, line: _WaitingLineState, limit: int, **queues: str
-    ) -> list[tuple[str, _WaitingJobEntry]]:
-        """Return the first entries of the waiting line, as up to `limit` (queue, entry) pairs."""
-        entries = self._entry_queryset.filter(line=line.pk, **queues)
-        entries = entries.order_by(*WAITING_JOB_ORDERING)
-        entries = db.force_index(entries, WAITING_JOB_INDEX_NAME)
-        values = list(entries.values_list("queue", *_WaitingJobEntry._fields)[:limit])
-        return [(queue, _WaitingJobEntry(*entry)) for queue, *entry in values]
 
     def _remove_job_from_line(
         self, line: _WaitingLineState, job: db.ClaimedJobRow
@@ -571,6 +593,43 @@ class LockedWaitingLines:
         return claim_sort_key(
             priority, datetime_to_micros(db.parse_db_datetime(run_at, connection)), pk
         )
+
+
+def _iter_first_entries_per_queue(
+    rows: QuerySet[Job], line_id: int
+) -> Iterator[tuple[list[_WaitingJobEntry], str]]:
+    """Yield (first entries, queue) for each queue that has jobs in the waiting line.
+
+    Jobs are woken separately for each queue, because not every worker serves every
+    queue.
+    """
+    queue = ""
+    while entries := _read_entries(rows, line_id, MAX_WOKEN_JOBS, queue__gt=queue):
+        queue = entries[0][0]
+        yield [entry for name, entry in entries if name == queue], queue
+        if len(entries) < MAX_WOKEN_JOBS and entries[-1][0] == queue:
+            return
+
+
+def _read_entries(
+    rows: QuerySet[Job], line_id: int, limit: int, **queues: str
+) -> list[tuple[str, _WaitingJobEntry]]:
+    """Return the first entries of the waiting line, as up to `limit` (queue, entry) pairs."""
+    entries = slots.waiting_jobs_queryset(rows).filter(line=line_id, **queues)
+    entries = entries.order_by(*WAITING_JOB_ORDERING)
+    entries = db.force_index(entries, WAITING_JOB_INDEX_NAME)
+    values = list(entries.values_list("queue", *_WaitingJobEntry._fields)[:limit])
+    return [(queue, _WaitingJobEntry(*entry)) for queue, *entry in values]
+
+
+def iter_next_job_ids(rows: QuerySet[Job], key: str) -> Iterator[int]:
+    """Yield the first jobs of each queue that want a slot of this key. Takes no locks."""
+    line_id = get_waiting_line_id(key)
+    for front, _ in _iter_first_entries_per_queue(rows, line_id):
+        for entry in front:
+            if entry.awaits not in (line_id, _KEEPS_TURN):
+                break  # The rest of the line needs the limit that this job waits for.
+            yield entry.job
 
 
 def _wake_jobs(rows: QuerySet[Job], ids: set[int]) -> set[int]:

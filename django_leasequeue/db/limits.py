@@ -27,7 +27,7 @@ from django_leasequeue.db.timestamps import (
     adapt_datetime,
     parse_db_datetime,
 )
-from django_leasequeue.states import Blocked
+from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, to_sql_list
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -61,6 +61,8 @@ class LockedSlotsRow(NamedTuple):
     has_recently_woken_job: bool
     # The first job that waits for the key in the given queue, if any.
     first_waiting_job_id: int | None
+    # Whether jobs wait in the key's waiting line.
+    has_jobs_in_line: bool = False
 
 
 class SlotJobRow(NamedTuple):
@@ -72,6 +74,7 @@ class SlotJobRow(NamedTuple):
     has_expired_lease: bool
     priority: int
     run_at: RawTimestamp
+    is_ready_suspect: bool
 
 
 class AwaitedKeyRow(NamedTuple):
@@ -121,14 +124,20 @@ class LimitStatements:
 
     # --- Concurrency keys
 
-    def lock_slots(self, keys: Collection[str], queue: str) -> list[LockedSlotsRow]:
+    def lock_slots(
+        self, keys: Collection[str], line_ids: Collection[int], queue: str
+    ) -> list[LockedSlotsRow]:
         """Lock and return the rows of these keys, skipping any that are locked already."""
         sql = f"""
-            SELECT {self._locked_slots_columns} FROM {SLOTS_TABLE} {self._force_primary_key}
+            SELECT {self._locked_slots_columns}, {self._key} IN (
+                SELECT line.{self._key} FROM {LINE_TABLE} line {self._force_primary_key}
+                WHERE id {self._in_sql("ids", "bigint")} AND wake_at IS NOT NULL)
+            FROM {SLOTS_TABLE} {self._force_primary_key}
             WHERE {self._key} {self._in_sql("keys", "text")}
             ORDER BY {self._key} {self._for_update}
         """
-        values = {"keys": self._strings(keys), "queue": queue}
+        ids = self._statements.ids_as_parameter(line_ids)
+        values = {"keys": self._strings(keys), "ids": ids, "queue": queue}
         return [LockedSlotsRow(*row) for row in self._fetch(sql, values)]
 
     def create_slots(
@@ -162,7 +171,8 @@ class LimitStatements:
         run_at = "DATE_PART('epoch', run_at)" if self._is_postgresql else "run_at"
         sql = f"""
             SELECT id, claims, status = 'running', processing_until <= {self._statements.now_sql},
-                priority, {run_at}
+                priority, {run_at}, status = 'pending' AND suspect = 1
+                    AND blocked IN ({to_sql_list(NOT_BLOCKED_STATES)})
             FROM {self._statements.table} {self._force_primary_key}
             WHERE id {self._in_sql("ids", "bigint")}
         """

@@ -33,7 +33,7 @@ A due job is skipped if:
 - The database refused to update its row within the last minute (get_unwritable_job_ids
   in db/), or refused over 100 rows ahead of it (_start_jobs_one_by_one).
 - Its concurrency limit is reached, or leaves room only for an earlier job, or another
-  claim has locked its concurrency key (concurrency/admission.py).
+  claim has locked its concurrency key (concurrency/admission.py and rivals.py).
 - It has a rate limit or several concurrency keys, and one of those limits is reached
   (concurrency/waiting_lines.py).
 - It has a rate limit or several concurrency keys and the worker has no free thread for
@@ -67,6 +67,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.claim_order import LANE_ORDER, claim_sort_key
 from django_leasequeue.concurrency import get_waiting_line_id, slots, waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer, MissingSlotRowsError
+from django_leasequeue.concurrency.rivals import RivalFinder
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import expiry, queue_pauses
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -109,6 +110,8 @@ class ClaimRequest:
     free_threads: int | None = None
     # What the worker remembers from its earlier claims.
     memory: db.ClaimMemory | None = None
+    # The lanes with due suspects. The claim fills this in from its poll.
+    suspect_lanes: Sequence[db.Lane] = ()
 
     @property
     def max_jobs_with_limits(self) -> int:
@@ -172,7 +175,7 @@ class _PollResult(NamedTuple):
     # waiting for a rate or concurrency limit, the list also has the seconds until they
     # must be checked again, and likewise for the end of a timed pause.
     seconds_until_due: list[float]
-    has_due_isolated_jobs: bool
+    suspect_lanes: list[db.Lane]
     processed_jobs_waiting_for_limits: bool
 
 
@@ -202,6 +205,8 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     sent_at = clock.now()
     poll = _poll_for_due_jobs(rows, request)
     started, waits = _StartedJobs([]), poll.seconds_until_due
+    if poll.suspect_lanes:
+        request = replace(request, suspect_lanes=poll.suspect_lanes)
     # If nothing is due, no lock is taken and no transaction is opened.
     if poll.due_lanes:
         unwritable = db.get_unwritable_job_ids(rows.db)
@@ -224,7 +229,7 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     return ClaimResult(
         jobs=_build_claimed_jobs(started.rows, request, sent_at),
         seconds_until_due=0.0 if more_expired else min(waits, default=None),
-        has_due_isolated_jobs=poll.has_due_isolated_jobs,
+        has_due_isolated_jobs=bool(poll.suspect_lanes),
         found_jobs_with_concurrency_key=started.found_jobs_with_concurrency_key,
         may_have_more_expired_jobs=more_expired,
         processed_jobs_waiting_for_limits=poll.processed_jobs_waiting_for_limits
@@ -270,9 +275,9 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     return _PollResult(
         due_lanes=[lane for lane in requested if lane.due_in_seconds <= 0],
         seconds_until_due=waits,
-        has_due_isolated_jobs=any(
-            lane.solo and lane.due_in_seconds <= 0 for lane in lanes
-        ),
+        suspect_lanes=[
+            lane for lane in lanes if lane.solo and lane.due_in_seconds <= 0
+        ],
         processed_jobs_waiting_for_limits=moved,
     )
 
@@ -337,8 +342,10 @@ def _start_with_limits(
     if targets[0].is_limited and request.max_jobs_with_limits < 1:
         return _StartedJobs([], has_stopped_early=True, needs_free_threads=True)
     busy = set[int]() if any(target.is_limited for target in targets) else None
+    suspects = [_get_due_jobs(rows, lane, []) for lane in request.suspect_lanes]
+    rival_finder = RivalFinder(rows, request.selection.get_queue_position, suspects)
     while True:
-        admission = LimitEnforcer(rows, marking, busy)
+        admission = LimitEnforcer(rows, rival_finder, marking, busy)
         started: list[db.ClaimedJobRow] = []
         needs_free_threads = False
         try:

@@ -1,0 +1,222 @@
+"""Tests that a freed slot goes to the earliest job, whichever claim reaches the slot first."""
+
+import uuid
+from unittest import mock
+
+import pytest
+
+from django_leasequeue import Concurrency, Rate, db
+from django_leasequeue.concurrency import waiting_lines
+from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.models import Job, Queue
+from django_leasequeue.testing import moving_clock
+from tests.support.job_rows import WORKER, ids, settle_with_retry
+from tests.tasks import add
+
+HOUR = 3600
+A, B = {"concurrency": "a"}, {"concurrency": "b"}
+BOTH = {"concurrency": ["a", "b"]}
+RATE, OTHER_RATE = Rate("r", 1, per=HOUR), Rate("s", 1, per=HOUR)
+KINDS = [A, {"concurrency": ["b", "a"]}, {**A, "rate": Rate("r", 100, per=1)}]
+
+
+@pytest.fixture(autouse=True)
+def clock(settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "LEASE": 1000 * HOUR}
+    with moving_clock() as clock:
+        yield clock
+
+
+@pytest.fixture
+def dispatch(clock):
+    def dispatch(**options):
+        pk = add.using(**options).dispatch(1, 2).job.pk
+        clock.move(0.01)
+        return pk
+
+    return dispatch
+
+
+def claim_once(queues="*", **options):
+    selection = QueueSelection.parse(queues, "")
+    return Job.objects.claim(selection, 50, uuid.uuid4(), WORKER, **options)
+
+
+def claim(queues="*", **options):
+    """Claim until nothing is due, as a worker does."""
+    jobs = []
+    for _ in range(10):
+        result = claim_once(queues, **options)
+        jobs += result.jobs
+        if result.seconds_until_due is None or result.seconds_until_due > 0:
+            return jobs
+    raise AssertionError("The worker would never become idle.")
+
+
+def claim_before_lines_are_checked(queues="*"):
+    with mock.patch.object(
+        waiting_lines, "wake_jobs_in_waiting_lines", return_value=False
+    ):
+        return claim_once(queues).jobs
+
+
+def crash(job):
+    Job.objects.release(job.token, [job.id], death="killed")
+
+
+@pytest.mark.parametrize("queue", ["default", "other"])
+@pytest.mark.parametrize("options", KINDS[1:])
+def test_slot_is_kept_for_job_in_waiting_line(dispatch, options, queue):
+    dispatch(**A)
+    [running] = claim()
+    earlier, later = dispatch(**options, queue=queue), dispatch(**A)
+    assert claim() == []
+    settle_with_retry(running)
+    assert claim_before_lines_are_checked() == []
+    assert "kept for an earlier job" in str(Job.objects.get(pk=later).why()[0])
+    for pk in (earlier, later):
+        [running] = claim()
+        assert running.id == pk
+        settle_with_retry(running)
+
+
+@pytest.mark.parametrize("later_options", KINDS)
+@pytest.mark.parametrize("options", KINDS)
+def test_slot_is_kept_for_suspect(dispatch, options, later_options):
+    suspect = dispatch(**options)
+    [running] = claim()
+    later = dispatch(**later_options)
+    assert claim() == []
+    crash(running)
+    assert claim() == []
+    [running] = claim(alone=True)
+    assert running.id == suspect
+    settle_with_retry(running)
+    assert ids(claim()) == [later]
+
+
+def test_slot_is_kept_for_suspect_recovered_after_the_poll(dispatch):
+    dispatch(**A)
+    [running] = claim()
+    dispatch(**A)
+    poll = db.poll_lanes(Job.objects.all(), None)
+    crash(running)
+    with mock.patch.object(db, "poll_lanes", return_value=poll):
+        assert claim_once().jobs == []
+
+
+def test_suspect_keeps_one_slot_and_none_from_higher_priority(dispatch):
+    key = Concurrency("a", 3)
+    dispatch(concurrency=key)
+    crash(*claim())
+    later = [dispatch(concurrency=key) for _ in range(3)]
+    assert ids(claim()) == later[:2]
+    assert [dispatch(concurrency=key, priority=1)] == ids(claim())
+
+
+def test_draining_worker_becomes_idle_while_slot_is_kept(dispatch):
+    dispatch(**A)
+    crash(*claim())
+    dispatch(**A)
+    for _ in range(2):
+        assert claim() == []
+        Job.objects.call_forgotten()
+    assert claim_once().seconds_until_due is None
+
+
+WAYS_TO_DROP_OUT = {
+    "cancelled": lambda jobs: jobs.cancel(),
+    "deleted": lambda jobs: jobs.delete(),
+    "delayed": lambda jobs: jobs.change(delay=HOUR),
+    "expired": lambda jobs: jobs.update(expires_at=db.DatabaseNow(-1)),
+    "paused": lambda jobs: Queue.objects.pause("other"),
+}
+
+
+@pytest.fixture
+def rivals(dispatch):
+    """A job in the waiting line of a free key, and a later job in another queue."""
+    dispatch(**A)
+    [running] = claim()
+    pks = dispatch(**BOTH, queue="other"), dispatch(**A)
+    assert claim() == []
+    settle_with_retry(running)
+    return pks
+
+
+@pytest.mark.parametrize("way", WAYS_TO_DROP_OUT)
+def test_no_slot_is_kept_for_job_that_cannot_be_claimed(rivals, way):
+    assert claim_before_lines_are_checked() == []
+    WAYS_TO_DROP_OUT[way](Job.objects.filter(pk=rivals[0]))
+    Job.objects.call_forgotten()
+    assert ids(claim_before_lines_are_checked()) == [rivals[1]]
+
+
+@pytest.mark.parametrize("queues", ["default", "default,other"])
+def test_no_slot_is_kept_for_unserved_or_less_preferred_queue(rivals, queues):
+    assert ids(claim_before_lines_are_checked(queues)) == [rivals[1]]
+
+
+@pytest.mark.parametrize(
+    ("other", "options"), [(B, BOTH), ({"rate": RATE}, {**A, "rate": RATE})]
+)
+def test_slot_passes_on_if_earlier_job_needs_another_limit(dispatch, other, options):
+    dispatch(**A)
+    [running] = claim()
+    dispatch(**options)
+    later = dispatch(**A)
+    assert claim() == []
+    assert [dispatch(**other, priority=1)] == ids(claim())
+    settle_with_retry(running)
+    assert claim_before_lines_are_checked() == []
+    assert ids(claim()) == [later]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "options"),
+    [
+        (A, B, BOTH),
+        ({"concurrency": ["a", "x"]}, {"concurrency": ["b", "y"]}, BOTH),
+        (A, {"rate": RATE}, {**A, "rate": RATE}),
+        ({"rate": RATE}, {"rate": OTHER_RATE}, {"rate": [RATE, OTHER_RATE]}),
+    ],
+)
+def test_job_starts_although_its_limits_are_never_free_together(
+    dispatch, clock, first, second, options
+):
+    batches = []
+    for stream in (first, second):
+        clock.move(HOUR / 2 + 1)
+        dispatch(**stream)
+        batches.append(claim())
+    pk = dispatch(**options)
+    for stream in (first, second) * 8:
+        dispatch(**stream)
+    assert claim() == []
+    for _ in range(10):
+        clock.move(HOUR / 4)
+        Job.objects.call_forgotten()
+        batches[-1] += claim()
+        clock.move(HOUR / 4 + 1)
+        for job in batches.pop(0):
+            settle_with_retry(job)
+        batches.append(claim())
+    assert Job.objects.get(pk=pk).claims == 1
+
+
+def test_overtaken_jobs_keep_one_slot_for_a_limited_time(dispatch, clock):
+    key = Concurrency("a", 2)
+    for _ in range(2):
+        dispatch(concurrency=key)
+    running = claim()
+    for _ in range(2):
+        dispatch(concurrency=[key, "b"])
+    later = [dispatch(concurrency=key) for _ in range(2)]
+    assert claim() == []
+    assert [dispatch(**B)] == ids(claim())
+    clock.move(HOUR)
+    for job in running:
+        settle_with_retry(job)
+    assert ids(claim()) == later[:1]
+    clock.move(HOUR / 2)
+    assert ids(claim()) == later[1:]
