@@ -359,10 +359,10 @@ def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cau
         "count": limit,
         "jobs": jobs[:MAX_LISTED_RUNNING_JOBS],
     }
-    if not jobs:
+    if len(jobs) < limit:
         sentence = _(
             "A slot of its concurrency key “%(key)s” is free. A worker will unblock the next job "
-            "of that key shortly."
+            "of that key shortly, unless the slot is kept for an earlier job."
         )
     else:
         sentence = ngettext(

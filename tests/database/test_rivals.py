@@ -6,10 +6,12 @@ from unittest import mock
 import pytest
 
 from django_leasequeue import Concurrency, Rate, db
+from django_leasequeue.clock import now
 from django_leasequeue.concurrency import waiting_lines
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.testing import moving_clock
+from django_leasequeue.worker.supervisor.child_pool import ChildPool
 from tests.support.job_rows import WORKER, ids, settle_with_retry
 from tests.tasks import add
 
@@ -220,3 +222,19 @@ def test_overtaken_jobs_keep_one_slot_for_a_limited_time(dispatch, clock):
     assert ids(claim()) == later[:1]
     clock.move(HOUR / 2)
     assert ids(claim()) == later[1:]
+
+
+@pytest.mark.parametrize(
+    "change", [{"has_started_any_job": True}, {"started_at": -HOUR}]
+)
+def test_second_child_that_gets_no_suspect_waits_for_one(change):
+    pool = ChildPool(mock.Mock(stop_after=None, processes=1), mock.Mock())
+    for is_stopped in (True, False):
+        child = pool._isolated_job_slot.child = mock.Mock(
+            stop_requested=False, has_started_any_job=False, started_at=now()
+        )
+        pool.stop_idle_isolated_child()
+        assert child.stop_requested == is_stopped
+    child.configure_mock(**change)
+    pool.stop_idle_isolated_child()
+    assert child.stop_requested

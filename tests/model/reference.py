@@ -835,13 +835,54 @@ class Model:
                 continue
             if any(_must_wait_for_turn(job, other) for other in unclaimed):
                 continue
+            if not alone and self._must_yield_to_suspects(job):
+                continue
             if (
                 started is None
                 or job in chosen
-                or not self._may_skip(job, chosen, limit)
+                or not (
+                    self._may_skip(job, chosen, limit) or self._may_yield(job, queues)
+                )
             ):
                 runs.add(self._start_run(job, token))
         return runs
+
+    def _must_yield_to_suspects(self, job):
+        """Return whether an earlier suspect of the job's queue gets the only slot of its key."""
+        return any(
+            other.limits == [Limit(other.concurrency_key, 1)]
+            and other.limits[0] in job.limits
+            and other.claim_order[:2] < job.claim_order[:2]
+            and not _may_pass_by_turn(job, other)
+            for other in self._ready_jobs([job.queue], alone=True)
+        )
+
+    def _may_yield(self, job, queues):
+        """Return whether an earlier job may have kept its turn for one of the job's limits."""
+
+        def names(limits):
+            return {(limit.key, limit.per) for limit in limits}
+
+        def may_keep_turn(other):
+            causes = self._blocking_causes(other)
+            if other.suspect and causes <= {"blocked", "rate_limited"}:
+                return True
+            if not other.has_rate_or_multiple_limits or not causes:
+                return False
+            # No slot is kept for a job that waits only for a rate.
+            shares_rate = any(per for _, per in names(other.limits) & names(job.limits))
+            return causes <= {"blocked", "rate_limited"} and (
+                "blocked" in causes or shares_rate
+            )
+
+        return any(
+            names(other.limits) & names(job.limits) and may_keep_turn(other)
+            for other in self.jobs.values()
+            if other.status == "pending" and other is not job
+            if other.queue in queues[: queues.index(job.queue) + 1]
+            if other.claim_order[:2] <= job.claim_order[:2]
+            or _may_pass_by_turn(other, job)
+        )
 
     def _put_smaller_limits_first(self, ready, chosen, limit):
         """Return `ready`, with each chosen job ahead of those that it may have overtaken.

@@ -313,3 +313,12 @@ def test_model_mismatch_is_detected_and_shrunk(monkeypatch):
         "run_now",
     ]
     assert error.calls[0].arguments == {"name": 3}
+
+
+def test_suspect_keeps_its_slot(step):
+    step(call("dispatch", name=1, concurrency=CONCURRENCY))
+    step(CLAIM)
+    step(call("dispatch", name=2, concurrency=CONCURRENCY))
+    step(call("release", token=1, how="died"))
+    assert step(call("claim", token=2, queues=["default"])) == set()
+    assert step(call("claim", token=3, queues=["default"], alone=True)) == {(1, 2)}

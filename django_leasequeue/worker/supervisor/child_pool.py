@@ -23,6 +23,8 @@ _MIN_RESTART_DELAY_SECONDS = 0.5
 _MAX_RESTART_DELAY_SECONDS = 30.0
 # A child that ran for this many seconds resets the count of consecutive crashes.
 _STABLE_UPTIME_SECONDS = 60.0
+# Seconds for which a child for isolated jobs waits for a job, if the previous one got none.
+_ISOLATED_JOB_WAIT_SECONDS = 600.0
 # When a job times out, its process is replaced, but keeps running until its other jobs
 # finish. This is how many such old processes may exist for each of --processes. With
 # only one, a few long jobs could hold up the next replacement, and no jobs would be
@@ -187,6 +189,7 @@ class ChildPool:
         quotas = split_job_quota(options.stop_after, options.processes)
         self._slots = [ChildSlot(n, quota) for n, quota in enumerate(quotas, 1)]
         self._isolated_job_slot: ChildSlot | None = None
+        self._was_isolated_child_unused = False
         if options.stop_after is None:
             self._isolated_job_slot = ChildSlot(
                 options.processes + 1, None, is_for_isolated_jobs=True
@@ -315,6 +318,12 @@ class ChildPool:
             and child.is_idle
             and not child.stop_requested
         ):
+            # A job that is due but can't be claimed would start one child after another.
+            is_unused = not child.has_started_any_job
+            is_new = clock.now() - child.started_at < _ISOLATED_JOB_WAIT_SECONDS
+            if is_unused and is_new and self._was_isolated_child_unused:
+                return
+            self._was_isolated_child_unused = is_unused
             self._isolated_job_slot.has_due_isolated_jobs = False
             child.stop_requested = True
             child.send(
