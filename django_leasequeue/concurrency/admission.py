@@ -464,10 +464,15 @@ class LimitEnforcer:
             ).order_by(*CLAIM_ORDER)
             heads = db.force_index(heads, db.AWAITS_SLOT_INDEX_NAME)
             sort_values = heads.values_list(
-                "priority", db.SortableTimestamp("run_at"), "pk"
+                "priority", db.SortableTimestamp("run_at"), "pk", "concurrency_limit"
             )
             head = sort_values.first()
-            if head is None or claim_sort_key(*head) >= job.sort_key:
+            if head is None or claim_sort_key(*head[:3]) >= job.sort_key:
+                break
+            if job.limits is not None and slots.has_no_free_slot_for(job, head[3] or 1):
+                # Its smaller limit would block that job again, and the two jobs would
+                # wake each other in a tight loop.
+                slots.rival_ids_ahead.add(head[2])
                 break
             if not wake_jobs(self._job_queryset, [head[2]]):
                 # The blocked job couldn't be unblocked, because another transaction has

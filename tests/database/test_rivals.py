@@ -238,3 +238,14 @@ def test_second_child_that_gets_no_suspect_waits_for_one(change):
     child.configure_mock(**change)
     pool.stop_idle_isolated_child()
     assert child.stop_requested
+
+
+def test_job_in_line_does_not_keep_waking_job_with_smaller_limit(dispatch):
+    dispatch(**A)
+    [running] = claim()
+    earlier = dispatch(**A)
+    assert claim() == []
+    dispatch(concurrency=[Concurrency("a", 2), "b"])
+    assert claim() == []
+    settle_with_retry(running)
+    assert earlier in ids(claim())

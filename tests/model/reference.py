@@ -867,8 +867,10 @@ class Model:
             causes = self._blocking_causes(other)
             if other.suspect and causes <= {"blocked", "rate_limited"}:
                 return True
-            if not other.has_rate_or_multiple_limits or not causes:
+            if not other.has_rate_or_multiple_limits:
                 return False
+            if not causes:
+                return job.suspect
             # No slot is kept for a job that waits only for a rate.
             shares_rate = any(per for _, per in names(other.limits) & names(job.limits))
             return causes <= {"blocked", "rate_limited"} and (
