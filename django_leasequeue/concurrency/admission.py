@@ -386,7 +386,7 @@ class LimitEnforcer:
                 for key in self._keys_without_free_slots
             }
             with ignore_database_errors():
-                wake_jobs_for_free_slots(self._job_queryset, kept)
+                wake_jobs_for_free_slots(self._job_queryset, kept.keys(), kept=kept)
 
     def _lock_slot_rows(self, keys: set[str], queue: str) -> None:
         """Lock the database rows of these concurrency keys, and load each key's running jobs.

@@ -231,7 +231,11 @@ def ignore_database_errors() -> contextlib.AbstractContextManager[None]:
 
 
 def wake_jobs_for_free_slots(
-    rows: QuerySet[Job], kept: Mapping[str, int], *, record_time: bool = False
+    rows: QuerySet[Job],
+    keys: Collection[str],
+    *,
+    kept: Mapping[str, int] | None = None,
+    record_time: bool = False,
 ) -> None:
     """Unblock as many waiting jobs as each of these concurrency keys has room for.
 
@@ -239,7 +243,7 @@ def wake_jobs_for_free_slots(
     If `record_time` is true, also save the current time in each key's row, so that the
     periodic check skips the key for a while.
     """
-    key_rows = db.LimitStatements(rows).read_awaited_keys(kept, (), with_limit=True)
+    key_rows = db.LimitStatements(rows).read_awaited_keys(keys, (), with_limit=True)
     stored = {
         row.key: decode_json_column(row.holders)
         for row in key_rows
@@ -261,8 +265,9 @@ def wake_jobs_for_free_slots(
         free = int(max_running) - len(
             live.intersection(parse_slot_holders(stored[row.key]))
         )
-        if free > kept[row.key]:
-            counts[row.key] = free - kept[row.key]
+        free -= kept[row.key] if kept else 0
+        if free > 0:
+            counts[row.key] = free
     if counts and record_time:
         recorded_keys = db.retry_transient(
             rows.db, RETRY_SECONDS, _record_wake_time, rows, set(counts)
@@ -430,7 +435,7 @@ def recover_missed_wakeups(rows: QuerySet[Job], after: str = "") -> tuple[str, b
     if is_complete:
         due_keys &= awaited_keys
     if due_keys:
-        wake_jobs_for_free_slots(rows, dict.fromkeys(due_keys, 0), record_time=True)
+        wake_jobs_for_free_slots(rows, due_keys, record_time=True)
     return last, bool(batch or after or removed)
 
 
