@@ -28,7 +28,7 @@ LeaseTerms = tuple[float, float, float]
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class ClaimedJob:
     """A job that a worker has claimed, with its lease and the state of its run.
 

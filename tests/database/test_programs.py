@@ -89,15 +89,27 @@ def test_timeout_ends_only_the_programs_of_its_run(worker_process, directory):
     dispatched = [
         blocked.dispatch(directory, "blocked"),
         tasks.clean_up_with_program.dispatch(directory),
+        tasks.start_program_in_cleanup.dispatch(directory),
         tasks.await_program.dispatch(directory),
     ]
-    worker = worker_process(settings=tasks.SETTINGS, env={"SHARE_PROCESSES": "1"})
+    worker = worker_process(
+        "--threads=8", settings=tasks.SETTINGS, env={"SHARE_PROCESSES": "1"}
+    )
     for job, _ in dispatched:
         [error] = wait_for_status(job, "failed").errors
         assert error["exception_class"].endswith("JobTimeout")
     spared = ["neighbour", "shared"]
     assert get_running(directory, "blocked", "cleanup", "async", *spared) == spared
+    assert Path(directory, "cleanup_status").read_text() == "0"
     assert "was killed" not in worker.output
+    worker.kill()
+
+
+def test_fork_does_not_keep_the_pipes_of_another_job_open(worker_process):
+    job, _ = tasks.pipe_through_program.dispatch()
+    tasks.fork_during_popen.dispatch()
+    worker = worker_process("--in-process", "--threads=2", settings=tasks.SETTINGS)
+    assert wait_for_status(job, "succeeded").result == "text"
     worker.kill()
 
 
@@ -109,7 +121,7 @@ def test_interrupt_ends_programs_unless_the_task_succeeds(directory):
 
 def test_programs_keep_their_environment_and_exit_status():
     run_job(tasks.read_environment.dispatch()[0].pk)
-    assert Job.objects.get().result == ["a=b", "1\n", 3]
+    assert Job.objects.get().result == ["a=b", "A=1\n", 3]
 
 
 @pytest.mark.parametrize("is_worker_child", [False, True])

@@ -51,6 +51,7 @@ from django_leasequeue.worker.run.outcome_rules import (
     too_many_crashes_outcome,
     unknown_task_outcome,
 )
+from django_leasequeue.worker.run.program_marks import set_thread_owner
 from django_leasequeue.worker.run.programs import end_programs
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 
@@ -285,6 +286,7 @@ def _call_sync_task(
     """
     limit, running_loop = context.limit, leftover_state.get_running_loop_or_none()
     previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
+    previous_owner = set_thread_owner(job)
     limit.start()
     try:
         try:
@@ -312,6 +314,7 @@ def _call_sync_task(
         return outcome
     finally:
         _end_time_limit_unless_exceeded(limit)
+        set_thread_owner(previous_owner)
         origins.restore_dispatch_origin(previous_origin)
 
 

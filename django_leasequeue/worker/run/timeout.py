@@ -225,7 +225,7 @@ class RunTimeLimit:
         job = self._program_owner
         if job is not None and job.has_programs and now >= self.deadline + grace:
             self._program_owner = None
-            start_ending_programs([(job.token, job.id)])
+            start_ending_programs([(job.token, job.id)], spare_cleanup=True)
         return now + _OVERDUE_POLL_SECONDS
 
     async def aend_programs(self, job: ClaimedJob) -> None:

@@ -1,6 +1,7 @@
 """Tasks that start programs. Each program writes its pid to a file in the given directory."""
 
 import asyncio
+import contextvars
 import multiprocessing
 import os
 import subprocess
@@ -16,11 +17,21 @@ from tests.support.helpers import eventually
 
 SETTINGS = {"TASK_MODULES": ["tests.support.tasks.program_tasks"]}
 START_METHODS = ("fork", "spawn", "forkserver")
-KINDS = ("stubborn", "orphan", "bare", "system", "thread", "pool", *START_METHODS)
+KINDS = (
+    "stubborn",
+    "orphan",
+    "bare",
+    "system",
+    "thread",
+    "pool",
+    "greenlet",
+    *START_METHODS,
+)
 TIMEOUT_SECONDS = 2
 
 _shared_threads = ThreadPoolExecutor(1)
 _started = []
+_is_in_popen, _is_forking, _has_forked = (threading.Event() for _ in range(3))
 
 
 @cache
@@ -55,7 +66,8 @@ def start_every_kind(directory):
     os.system(_command(directory, "system"))
     thread = threading.Thread(target=_start, args=[_command(directory, "thread")])
     thread.start()
-    thread.join()  # A fork during Popen() would keep it from returning.
+    # Playwright starts its driver in a greenlet, which has an empty context.
+    contextvars.Context().run(_start, _command(directory, "greenlet"))
     _shared_threads.submit(_start, _command(directory, "pool")).result()
     for method in START_METHODS:
         process = multiprocessing.get_context(method).Process(
@@ -76,6 +88,18 @@ def leave_running(directory):
 @task
 def wait_for_program(directory, name):
     subprocess.run(f"{_command(directory, name)} wait", shell=True)
+
+
+@task(timeout=TIMEOUT_SECONDS)
+def start_program_in_cleanup(directory):
+    try:
+        subprocess.run(["sleep", "300"])
+    finally:
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as program:
+            for thread in threading.enumerate():
+                if thread.name == "leasequeue-programs" and thread.is_alive():
+                    thread.join()
+        Path(directory, "cleanup_status").write_text(str(program.returncode))
 
 
 @task(timeout=TIMEOUT_SECONDS)
@@ -115,7 +139,32 @@ def read_environment():
     os.putenv("PUT_BY_TASK", "a=b")
     try:
         inherited = subprocess.getoutput("echo $PUT_BY_TASK")
-        own = subprocess.check_output("echo $PUT_BY_TASK$A", shell=True, env={"A": "1"})
+        own = subprocess.check_output(["env"], env={"A": "1"})
         return [inherited, own.decode(), os.system(b"test $0 = 'sh' && exit 3") >> 8]
     finally:
         os.unsetenv("PUT_BY_TASK")
+
+
+class _PathThatWaitsForFork:
+    """Popen() converts this path when it has opened its pipes."""
+
+    def __fspath__(self):
+        _is_in_popen.set()
+        _is_forking.wait()
+        return "/bin/cat"
+
+
+@task
+def pipe_through_program():
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([_PathThatWaitsForFork()], text=True, **pipes) as program:
+        _has_forked.wait()
+        return program.communicate("text")[0]
+
+
+@task
+def fork_during_popen():
+    _is_in_popen.wait()
+    os.register_at_fork(before=_is_forking.set)
+    multiprocessing.get_context("fork").Process(target=time.sleep, args=[300]).start()
+    _has_forked.set()
