@@ -6,11 +6,14 @@ from typing import Any, Unpack
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
 from django_leasequeue.jobs import immediate
+from django_leasequeue.logs import current_job
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.validation import check_queue_name
+from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.run import sigterm
 from django_leasequeue.workflows import resume_warnings
 
 __all__ = [
@@ -21,6 +24,7 @@ __all__ = [
     "get_setting",
     "is_storable_result",
     "register_task",
+    "release_on_sigterm",
     "set_default",
 ]
 
@@ -101,6 +105,12 @@ def add_resume_warning(message: str, select: Callable[[Any], Iterable[int]]) -> 
     to list after `message`. The admin translates the message.
     """
     resume_warnings.selectors_by_message[message] = select
+
+
+def release_on_sigterm(context: JobContext, error: Exception) -> None:
+    """Raise JobSuspended to release the job, if SIGTERM has probably caused the error."""
+    if (job := current_job.get()) is not None:
+        sigterm.release_on_sigterm(job, context, error)
 
 
 def is_storable_result(value: Any) -> bool:

@@ -38,7 +38,6 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.error_redaction import get_redactor
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.interruptible import InterruptibleBlock
-from django_leasequeue.worker.run.sigterm import ReleaseOnSigterm
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.worker.stopping import StopState
 from django_leasequeue.workflows.predecessors import (
@@ -124,9 +123,9 @@ class JobContext(DjangoContext):
     on_interrupt: Callable[[ClaimedJob], None] | None = None
     #: Internal: whether interrupt() has interrupted the task.
     was_interrupted = False
-    #: Internal: the worker's stop requests, and the last error that SIGTERM didn't explain.
+    #: Internal: the worker's stop requests, and when the run may next wait for SIGTERM.
     stop_state: StopState | None = None
-    error_without_sigterm: BaseException | None = None
+    next_sigterm_wait_at = 0.0
     _interruptible_block: InterruptibleBlock | None = None
     _cancel_requested = False
 
@@ -333,14 +332,6 @@ class JobContext(DjangoContext):
             )
         block = self._interruptible_block
         return block is not None and block.request(error)
-
-    def release_on_sigterm(self) -> ReleaseOnSigterm:
-        """Return a context manager that releases the job if SIGTERM causes an error in it.
-
-        Every task and step runs in one. Use another inside a `try` block whose handler
-        would mistake a restart for a program's failure.
-        """
-        return ReleaseOnSigterm(self, self._job)
 
     def _record_interrupt(self) -> None:
         self.was_interrupted = True
@@ -599,7 +590,7 @@ class JobContext(DjangoContext):
         The worker calls this once the task has ended without success. Tasks must not
         call it.
         """
-        self.has_ended, self.error_without_sigterm = True, None
+        self.has_ended = True
         return self.__dict__.get("_made_steps")
 
     def cancel(self) -> None:

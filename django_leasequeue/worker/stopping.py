@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 from enum import IntEnum
 from functools import cache
 from math import inf
-from typing import Any
 
 from django_leasequeue import clock
 
@@ -21,16 +20,14 @@ STOP_SIGNALS = tuple(
 
 
 class StopSignalHandler:
-    """A worker's signal handler. For SIGTERM, a forked process gets `replaced` instead.
+    """A worker's signal handler. A forked process gets the default action for SIGTERM.
 
     multiprocessing relies on SIGTERM to end its processes. The other stop signals stay
     without effect there, so that Ctrl-C lets a running job finish.
     """
 
-    def __init__(self, handle: Callable[[signal.Signals], None], replaced: Any) -> None:
+    def __init__(self, handle: Callable[[signal.Signals], None]) -> None:
         self._handle = handle
-        is_own = isinstance(replaced, StopSignalHandler)
-        self.replaced: Any = replaced.replaced if is_own else replaced
         _register_fork_hooks()
 
     def __call__(self, number: int, frame: object) -> None:
@@ -49,9 +46,10 @@ def _register_fork_hooks() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, thread.mask)
 
     def reset() -> None:
+        # Otherwise the worker would take this process's signals for its own.
         signal.set_wakeup_fd(-1)
-        if isinstance(handler := signal.getsignal(signal.SIGTERM), StopSignalHandler):
-            signal.signal(signal.SIGTERM, handler.replaced or signal.SIG_DFL)
+        if isinstance(signal.getsignal(signal.SIGTERM), StopSignalHandler):
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
         unblock()
 
     if hasattr(os, "register_at_fork"):  # Windows cannot fork.
@@ -87,7 +85,7 @@ def handle_stop_signals(
 
     def install_handlers() -> None:
         for number in numbers:
-            signal.signal(number, StopSignalHandler(handle, signal.getsignal(number)))
+            signal.signal(number, StopSignalHandler(handle))
 
     with ExitStack() as undo:
         for number in numbers:
@@ -135,8 +133,7 @@ class StopState:
         # False while the supervisor has no room for another old child.
         self.can_be_replaced = True
         self._wake_callback = wake
-        # These describe the worker's process for run/sigterm.py.
-        self.pid, self.is_child, self.received_sigterm = os.getpid(), False, False
+        self.received_sigterm = False
 
     def request(self, level: StopLevel, reason: str) -> None:
         """Raise the stop level to `level`. A lower or equal level has no effect."""

@@ -1,9 +1,10 @@
 """Tests for Celery's tasks in this package's eager mode."""
 
 import asyncio
+from inspect import iscoroutinefunction
 
 import pytest
-from celery import chain, chord, group
+from celery import Task, chain, chord, group
 from django.test import TestCase
 
 from django_leasequeue.models import Job
@@ -59,6 +60,19 @@ def test_send_from_async_code():
         return add.delay(1, 2)
 
     assert asyncio.run(send()).get(timeout=5) == 3
+
+
+def test_base_class_recognizes_an_async_task_with_acks_late(app):
+    class AwaitingTask(Task):
+        def __call__(self):
+            assert iscoroutinefunction(self.run)
+            return asyncio.run(self.run())
+
+    @app.task(base=AwaitingTask, acks_late=True, shared=False)
+    async def answer():
+        return 42
+
+    assert answer.delay().get() == 42
 
 
 class AsyncTests(TestCase):

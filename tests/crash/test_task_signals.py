@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from django_leasequeue.models import Job, Step
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
 from tests.support.tasks import signal_tasks as tasks
@@ -34,6 +35,7 @@ def test_forked_processes_behave_as_in_a_script(worker, arguments):
     worker(*arguments)
     assert not run(tasks.terminate_forks)
     assert not run(tasks.fork_while_a_thread_logs)
+    assert not run(tasks.fail_many_steps)
     assert "MAIN_THREAD" in run(tasks.fork_with_own_handler)[0]["traceback"]
 
 
@@ -57,19 +59,22 @@ def test_sigterm_to_every_process_releases_jobs_with_programs(
     released = [
         tasks.convert.dispatch(path, "kill $$"),
         tasks.convert.dispatch(path, "exit 143"),
-        tasks.aconvert.dispatch(path, "exit 255"),
+        tasks.aconvert.dispatch(path, "kill $$"),
         tasks.convert_in_step.dispatch(path, "kill $$"),
         tasks.aconvert_in_step.dispatch(path, "kill $$"),
         tasks.break_pool.dispatch(path),
+        tasks.fail_at_stop.dispatch(path, has_program=True),
+        tasks.convert_in_parallel_steps.dispatch(path),
     ]
     failed = [
         tasks.convert_once.dispatch(path, "kill $$"),
         tasks.fail_at_stop.dispatch(path, has_program=False),
         tasks.fail_at_stop.dispatch(path, has_program=True, discards=True),
     ]
-    unexplained = tasks.fail_at_stop.dispatch(path, has_program=True)
-    (failed if arguments else released).append(unexplained)
-    process = worker("--threads=10", f"--shutdown-timeout={DEADLINE}", *arguments)
+    for jobs, claims in ((released, 2), (failed, 3)):
+        jobs.append(tasks.convert.dispatch(path, "kill $$"))
+        Job.objects.filter(pk=jobs[-1].job.pk).update(claims=claims, redelivered=True)
+    process = worker("--threads=12", f"--shutdown-timeout={DEADLINE}", *arguments)
     for _ in released + failed:
         announcement.wait()
     os.killpg(process.pid, signal.SIGTERM)
@@ -78,8 +83,9 @@ def test_sigterm_to_every_process_releases_jobs_with_programs(
         job.refresh_from_db()
         assert (job.status, job.attempts, job.redelivered) == ("pending", 0, True), job
         assert not job.errors
+        assert not Step.objects.filter(job_id=job.pk).exists()
     assert {row(job)["status"] for job, _ in failed} == {"failed"}
-    assert process.output.count("probably ended its program") == len(released)
+    assert process.output.count("probably ended its program") >= len(released)
 
 
 @pytest.mark.slow

@@ -153,7 +153,7 @@ def set_up(process, tmp_path):
         main = sys.modules["__main__"]
 
         def work(failure):
-            assert (sys.modules["__main__"] is main) == ("__main__" not in source)
+            assert sys.modules["__main__"] is main
             assert BOOTSTRAP_ENV_VAR not in os.environ
             done.append(failure and str(failure))
 

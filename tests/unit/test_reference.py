@@ -32,7 +32,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "was_interrupted",
     "close_interruptible_block",
     "stop_state",
-    "error_without_sigterm",
+    "next_sigterm_wait_at",
     "lost_database",
     "lose",
     "end",

@@ -6,9 +6,9 @@ call the task's handlers, store its state and continue its canvas.
 
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import cache, partial, wraps
+from inspect import iscoroutinefunction
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -17,7 +17,13 @@ from celery import VERSION as CELERY_VERSION
 from celery import Celery, signals, states
 from celery.app import trace
 from celery.app.task import Context
-from celery.exceptions import NotRegistered, Reject, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    Ignore,
+    NotRegistered,
+    Reject,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import default_nodename
 from celery.worker import state as worker_state
@@ -37,7 +43,7 @@ from django_leasequeue.exceptions import (
     UnknownTask,
     WorkersLost,
 )
-from django_leasequeue.extensions import is_storable_result
+from django_leasequeue.extensions import is_storable_result, release_on_sigterm
 from django_leasequeue.hooks import EndedRun
 from django_leasequeue.worker.context import JobContext
 
@@ -124,7 +130,8 @@ def _build_request(
 def _get_tracer(app: Celery, task: Any) -> Any:
     # Without this call, a base class's __call__() would hide self.request.
     trace.setup_worker_optimizations(app, _HOSTNAME)
-    if task.acks_late:
+    # A base class may test for `async def`, which the wrapper would hide.
+    if task.acks_late and not iscoroutinefunction(task.run):
         _release_on_sigterm(task)
     # Look the function up now, because error trackers such as Sentry replace it.
     return trace.build_tracer(task.name, task, app.loader, _HOSTNAME, app=app)
@@ -136,11 +143,14 @@ def _release_on_sigterm(task: Any) -> None:
 
     @wraps(body)
     def call(*args: Any, **kwargs: Any) -> Any:
-        run = get_current_run()
-        with run.context.release_on_sigterm() if run else nullcontext():
+        try:
             return body(*args, **kwargs)
+        except Exception as error:
+            if (run := get_current_run()) and not isinstance(error, Ignore | Reject):
+                release_on_sigterm(run.context, error)
+            raise
 
-    task.run = call
+    task.run = call  # As Celery does for autoretry_for.
 
 
 def _run_request(run: Run, task: Any) -> Any:

@@ -52,6 +52,7 @@ from django_leasequeue.steps.run.queries import BaseStepStore, StepQueries
 from django_leasequeue.steps.run.results import StepResults
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.run.sigterm import arelease_on_sigterm, release_on_sigterm
 
 if TYPE_CHECKING:
     from django_leasequeue.steps.run.loops import ResumableLoop
@@ -101,8 +102,13 @@ class StepRunner:
             started_at, details = clock.now(), self.journal.describe_place()
             if is_atomic:
                 call = partial(call_and_record_atomically, self, name, call, details)
-            with self._enter_step(name), self.context.release_on_sigterm():
-                value = self._call_sync_step(name, call)
+            with self._enter_step(name):
+                try:
+                    value = self._call_sync_step(name, call)
+                except Exception as error:
+                    # The next run would replay the error if it were recorded.
+                    release_on_sigterm(self.job, self.context, error)
+                    raise
             if is_atomic:
                 return value
             return run_generator_blocking(
@@ -127,8 +133,11 @@ class StepRunner:
                         call_and_record_atomically, self, name, call, details
                     )
                 with self._enter_step(name):
-                    async with self.context.release_on_sigterm():
+                    try:
                         value, cancel = await self._call_async_step(name, call)
+                    except Exception as error:
+                        await arelease_on_sigterm(self.job, self.context, error)
+                        raise
                 if not is_atomic:
                     record = self.results.record(name, value, started_at, details)
                     return await run_generator_async(

@@ -135,11 +135,9 @@ class ChildBootstrap:
         pid, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
 
         def run_callback_and_exit(failure: BaseException | None = None) -> NoReturn:
-            # multiprocessing imports __main__ in the processes that it spawns. They may need
-            # the script's setup, but a script without a guard would start another worker.
-            script = None if self.is_module else self.program
-            if failure or not script or b"__main__" not in Path(script).read_bytes():
-                sys.modules["__main__"] = main
+            # Restore the original __main__ module, because multiprocessing imports it
+            # in any process that a task starts.
+            sys.modules["__main__"] = main
             os.environ.pop(BOOTSTRAP_ENV_VAR, None)
             callback(failure)
             sys.exit()
@@ -227,13 +225,6 @@ def _get_original_arguments(names: set[str]) -> list[str]:
     return sys.argv[1:]
 
 
-class _EarlySignals(list[int]):
-    """A signal handler that collects the signals that arrive while the project loads."""
-
-    def __call__(self, number: int, frame: object) -> None:
-        self.append(number)
-
-
 def main() -> None:
     """Set up the project, run jobs until asked to stop, and exit with status 0."""
     pid, bootstrap = os.getpid(), ChildBootstrap.from_environment()
@@ -248,8 +239,8 @@ def main() -> None:
     # this point, because the child starts with both blocked.
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    early_signals = _EarlySignals()
-    signal.signal(signal.SIGTERM, early_signals)
+    early_signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STARTUP_BLOCKED_SIGNALS)
 
     def run_worker_child(failure: BaseException | None) -> None:

@@ -6,6 +6,7 @@ call, such as time.sleep() or a socket read, and can a task call signal.signal()
 
 import signal
 import threading
+import warnings
 from collections.abc import Callable
 from contextvars import Context
 from typing import Any
@@ -49,6 +50,8 @@ class MainThreadPool(ThreadPool):
         """
         enable_main_thread_wakeups()
         self._signal_pipe = signal_pipe
+        # Trio mistakes the pipe for another event loop's, but restores it when it ends.
+        warnings.filterwarnings("ignore", ".*Trio's signal handling", RuntimeWarning)
         self._signal_handlers = {
             number: handler
             for number in (*STOP_SIGNALS, signal.SIGURG)

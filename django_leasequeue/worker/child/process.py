@@ -73,8 +73,7 @@ def run_child(
     """
     wakeup = Wakeup()
     stop = StopState(wakeup.wake)
-    stop.is_child = True
-    _install_sigterm_handler(stop, early_signals)
+    _install_sigterm_handler(stop)
     if early_signals:
         _handle_sigterm(stop)
     options = WorkerOptions.from_json(bootstrap.options)
@@ -102,11 +101,8 @@ def _create_supervisor_link(
     return PipeToSupervisor(PipeSender(bootstrap.reports), started_jobs, options.drain)
 
 
-def _install_sigterm_handler(stop: StopState, early_handler: object = None) -> None:
-    current = signal.getsignal(signal.SIGTERM)
-    replaced = None if current is early_handler else current
-    handler = StopSignalHandler(lambda _: _handle_sigterm(stop), replaced)
-    signal.signal(signal.SIGTERM, handler)
+def _install_sigterm_handler(stop: StopState) -> None:
+    signal.signal(signal.SIGTERM, StopSignalHandler(lambda _: _handle_sigterm(stop)))
 
 
 def _handle_sigterm(stop: StopState) -> None:
@@ -115,8 +111,8 @@ def _handle_sigterm(stop: StopState) -> None:
     The supervisor treats a second signal as a request to stop immediately. A child must
     not, because a service manager may send signals to the whole process group.
     """
-    stop.request(StopLevel.GRACEFUL, "the child received SIGTERM")
     stop.received_sigterm = True
+    stop.request(StopLevel.GRACEFUL, "the child received SIGTERM")
 
 
 def _run_worker(

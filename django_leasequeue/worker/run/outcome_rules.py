@@ -146,10 +146,9 @@ def get_outcome_for_exception(
         error = steps.handle_task_error(error)
     if isinstance(error, BaseExceptionGroup):
         error = find_control_exception(error)
-    if type(error) in (
-        ValueError,
-        RuntimeError,
-    ) and "only works in main thread" in safe_str(error):
+    if type(error) in (ValueError, RuntimeError) and (
+        "only works in main thread" in safe_str(error)
+    ):
         error.add_note(
             'To run sync tasks in the main thread, set LEASEQUEUE["MAIN_THREAD"] = True, '
             "and start runjobs with --threads 1 and without --in-process."

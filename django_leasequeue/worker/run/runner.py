@@ -53,6 +53,7 @@ from django_leasequeue.worker.run.outcome_rules import (
 )
 from django_leasequeue.worker.run.program_marks import set_thread_owner
 from django_leasequeue.worker.run.programs import end_programs
+from django_leasequeue.worker.run.sigterm import arelease_on_sigterm, release_on_sigterm
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 
 # If a task returns one of these types, its body has not actually run. The values
@@ -290,9 +291,12 @@ def _call_sync_task(
     limit.start()
     try:
         try:
-            with ExitForkedProcesses(), context.release_on_sigterm():
+            with ExitForkedProcesses():
                 try:
                     value = limit.call_with_timeout(call.function)
+                except Exception as error:
+                    release_on_sigterm(job, context, error)
+                    raise
                 finally:
                     context.close_interruptible_block()
                     # Deciding the outcome may need a query.
@@ -336,8 +340,11 @@ async def _await_async_task(
         try:
             try:
                 with ExitForkedProcesses(), limit.cancel_coroutine_at_deadline():
-                    async with context.release_on_sigterm():
+                    try:
                         value = await call.function()
+                    except Exception as error:
+                        await arelease_on_sigterm(job, context, error)
+                        raise
                 value = prepare_return_value(call, value)
             except BaseException as error:
                 limit.record_task_end()

@@ -7,8 +7,9 @@ import os
 import signal
 import subprocess
 import threading
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
+from unittest import mock
 
 from django_leasequeue import Discard, task
 from django_leasequeue.worker.run import sigterm
@@ -19,7 +20,7 @@ SETTINGS = {"TASK_MODULES": [__name__]}
 FORK = multiprocessing.get_context("fork")
 
 if "LEASEQUEUE_TEST_SLOW_SIGTERM" in os.environ:
-    sigterm._LONG_WAIT_SECONDS = 4 * DEADLINE
+    sigterm._LONG_WAIT_SECONDS = sigterm._SECONDS_BETWEEN_WAITS = 4 * DEADLINE
 
 
 def get_exit_code(process):
@@ -97,6 +98,33 @@ def convert_in_step(context, path, script):
 async def aconvert_in_step(context, path, script):
     with suppress(Exception):
         await context.astep("convert", run_program, path, script)
+
+
+@task(takes_context=True)
+def convert_in_parallel_steps(context, path):
+    has_started = threading.Event()
+
+    def fail_second():
+        has_started.set()
+        eventually(lambda: context.suspension)
+        raise subprocess.CalledProcessError(-signal.SIGTERM, "convert")
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(context.step, "second", fail_second)
+        has_started.wait(DEADLINE)
+        context.step("first", run_program, path, "kill $$")
+
+
+@task(takes_context=True)
+def fail_many_steps(context):
+    """Only the first failure waits for SIGTERM."""
+    for name in "abc":
+        with (
+            mock.patch.object(sigterm, "time", wraps=sigterm.time) as time,
+            suppress(subprocess.CalledProcessError),
+        ):
+            context.step(name, subprocess.check_call, "false")
+        assert name == "a" or not time.sleep.called
 
 
 @task
