@@ -7,9 +7,10 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, connections, transaction
 
 from django_leasequeue.outcomes import Failed, Succeeded
@@ -45,8 +46,13 @@ def replacements(monkeypatch):
 @pytest.fixture
 def start_browser():
     """Return a function with the effect of sync_playwright().start()."""
-    with contextlib.closing(asyncio.new_event_loop()) as loop:
-        yield lambda *_: asyncio._set_running_loop(loop)
+
+    def start(*_):
+        loop = stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
+        asyncio._set_running_loop(loop)
+
+    with contextlib.ExitStack() as stack:
+        yield start
 
 
 def in_loop(function, *args):
@@ -138,7 +144,7 @@ def test_running_loop_does_not_reach_the_next_job(place, start_browser, replacem
         return run(count)
 
     assert in_worker(work) == Succeeded("0")
-    assert replacements == ["an event loop was left running"]
+    assert replacements == []
 
 
 def test_running_loop_of_the_caller_is_kept(start_browser):
@@ -151,15 +157,48 @@ def test_running_loop_of_the_caller_is_kept(start_browser):
     in_worker(work)
 
 
-def test_allowed_loop_is_kept_until_a_task_raises(
-    start_browser, replacements, monkeypatch
-):
-    def use_browser():
-        return asyncio.get_running_loop() and replacements
+@pytest.fixture(params=["imitation", pytest.param("real", marks=pytest.mark.slow)])
+def start_playwright(request, start_browser, monkeypatch):
+    if request.param == "real":
+        api = pytest.importorskip("playwright.sync_api")
+        return lambda: api.sync_playwright().start()
 
-    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
-    assert run_in_one_thread(start_browser, use_browser, fail)[1] == Succeeded("[]")
-    assert replacements == ["an event loop was left running"]
+    class SyncBase:
+        def __init__(self):
+            start_browser()
+            self._loop, self.chromium = asyncio.get_running_loop(), object()
+
+        def stop(self):
+            asyncio._set_running_loop(None)
+
+    module = SimpleNamespace(SyncBase=SyncBase)
+    monkeypatch.setitem(sys.modules, "imitation._impl._sync_base", module)
+    return SyncBase
+
+
+def test_kept_playwright_works_between_jobs_that_query(start_playwright, replacements):
+    kept = []
+
+    def use():
+        if not kept:
+            kept.append(start_playwright())
+        assert kept[0].chromium and asyncio.get_running_loop()
+
+    def query():
+        assert count() == in_loop(count) == 0
+
+    outcomes = run_in_one_thread(use, fail, query, use, query, lambda: kept[0].stop())
+    assert outcomes[2:] == [Succeeded("null")] * 4
+    assert replacements == []
+
+
+def test_nested_calls_work_as_in_a_script():
+    nested, deadlocked = run_in_one_thread(
+        lambda: in_loop(lambda: async_to_sync(sync_to_async(count))()),
+        lambda: in_loop(in_loop, count),
+    )
+    assert nested == Succeeded("0")
+    assert "would deadlock" in str(deadlocked)
 
 
 def test_each_job_gets_an_open_loop():
@@ -223,6 +262,33 @@ def test_lost_connection_of_a_lasting_thread_replaces_the_process(replacements):
     assert replacements == ["the connection of the thread shop_0 has failed"]
 
 
+@needs_server
+def test_connections_of_ended_threads_do_not_pile_up_during_a_job():
+    used = []
+
+    def query():
+        count()
+        used.append(connections["default"])
+
+    def start_threads():
+        for _ in range(3):
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(query).result()
+        return sum(one.connection is not None for one in used)
+
+    assert run_in_one_thread(start_threads) == [Succeeded("1")]
+
+
+def test_failed_query_of_a_lasting_thread_keeps_the_process(replacements):
+    pk = Effect.objects.create(name="a").pk
+    with ThreadPoolExecutor(1) as pool:
+        run_in_one_thread(lambda: pool.submit(Effect.objects.create, pk=pk).result())
+        if connection.vendor != "mysql":
+            run_in_one_thread(lambda: pool.submit(execute, "SELECT missing").result())
+        pool.submit(connections.close_all)
+    assert replacements == []
+
+
 def test_deleted_directory_replaces_the_process(replacements, tmp_path):
     async def read_directory():
         os.getcwd()
@@ -237,6 +303,9 @@ def test_deleted_directory_replaces_the_process(replacements, tmp_path):
 def test_supervised_executor_retires_its_spoiled_process(start_browser, monkeypatch):
     monkeypatch.setattr(ExecutorHarness, "is_supervised", True)
     harness = ExecutorHarness()
-    run_in_one_thread(start_browser)
+    run_in_one_thread(start_browser, start_browser)
     harness.executor.close(DEADLINE, 0)
-    assert harness.stop.process_replacement_reason == "an event loop was left running"
+    assert (
+        harness.stop.process_replacement_reason
+        == "several event loops were left running"
+    )

@@ -20,6 +20,7 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.db import transactions
 from django_leasequeue.private_api.connections import has_had_errors
+from django_leasequeue.private_api.event_loops import get_running_loop_or_none
 from django_leasequeue.private_api.framework import wrap_shared_sync_executor
 from django_leasequeue.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.private_api.transactions import (
@@ -75,7 +76,7 @@ class JobConnections:
 
     def __enter__(self) -> Self:
         install_connection_hooks()
-        self._running_loop = leftover_state.get_running_loop_or_none()
+        self._running_loop = get_running_loop_or_none()
         self._enclosing_block = _get_innermost_block()
         _thread_state.innermost_block = self
         self._is_outermost_block = getattr(_thread_state, "block", None) is None
@@ -121,8 +122,7 @@ class JobConnections:
                 )
             if self._is_outermost_block and not self._is_before_task_call:
                 sessions.get_session_manager(connection).end_job()
-        for connection in leftover_state.pop_abandoned_connections():
-            _drop_connection(connection)
+        _drop_abandoned_connections()
         if self.sync_call_thread is not None:
             self.open_transaction_aliases += self.sync_call_thread.close(
                 was_interrupted=self._close_connections_on_exit
@@ -140,6 +140,11 @@ class JobConnections:
                 connection,
                 _end_session if self._is_outermost_block else _discard_if_broken,
             )
+
+
+def _drop_abandoned_connections() -> None:
+    for connection in leftover_state.pop_abandoned_connections():
+        _drop_connection(connection)
 
 
 def _get_innermost_block() -> JobConnections | None:
@@ -184,7 +189,10 @@ class _SyncCallThread:
 
 
 class _SyncCallRouter(Executor):
-    """Replaces asgiref's one thread per process, in which all jobs would share a session."""
+    """Replaces asgiref's one thread per process, in which all jobs would share a session.
+
+    A ThreadSensitiveContext can't be entered by sync code, and has no deadlock detection.
+    """
 
     def __init__(self, shared_thread: Executor) -> None:
         self._shared_thread = shared_thread
@@ -315,7 +323,8 @@ def _on_connection_created(connection: Any, **_: Any) -> None:
         connection_pools.connections_needing_reset.add(connection.connection)
     cached_connections = getattr(_thread_state, "connections", None)
     if cached_connections is None:
-        # No job has run in this thread.
+        # No job has run in this thread. One long job may start thousands like it.
+        _drop_abandoned_connections()
         leftover_state.track_project_connection(connection)
         return
     if connection not in cached_connections:

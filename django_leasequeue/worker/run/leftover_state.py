@@ -5,19 +5,23 @@ import contextlib
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from django_leasequeue.loggers import in_worker_thread
 from django_leasequeue.private_api.connections import has_had_errors
-from django_leasequeue.worker.log import logger
+from django_leasequeue.private_api.event_loops import (
+    call_on_playwright_use,
+    get_running_loop_or_none,
+    set_running_loop,
+)
 
 #: Requests a new process, for the given reason. Only a supervised child sets this.
 replace_process: Callable[[str], None] | None = None
 # The connections of threads that the project has started, as in a ThreadPoolExecutor.
 _project_threads_by_connection: dict[Any, threading.Thread] = {}
-
-get_running_loop_or_none = asyncio._get_running_loop
+# Its attribute `loops` lists the event loops that were left running in this thread.
+_hidden = threading.local()
 
 
 def track_project_connection(connection: Any) -> None:
@@ -26,25 +30,24 @@ def track_project_connection(connection: Any) -> None:
         _project_threads_by_connection[connection] = threading.current_thread()
 
 
-def pop_abandoned_connections() -> list[Any]:
-    """Return the connections of ended threads, which a pool would never get back."""
-    return [
-        connection
-        for connection, thread in _project_threads_by_connection.copy().items()
-        if thread not in threading.enumerate()
-        and _project_threads_by_connection.pop(connection, None) is thread
-    ]
+def pop_abandoned_connections() -> Iterator[Any]:
+    """Yield the connections of ended threads, which a pool would never get back."""
+    for connection, thread in _project_threads_by_connection.copy().items():
+        if _has_ended(thread) and _project_threads_by_connection.pop(connection, None):
+            yield connection
+
+
+def _has_ended(thread: threading.Thread) -> bool:
+    # is_alive() can be wrong after an interrupted join(), and raise for a thread of C code.
+    return thread not in threading.enumerate()
 
 
 def replace_process_if_spoiled() -> None:
     """After a task has raised, look for leftovers that would fail later jobs too."""
     if replace_process is None:
         return
-    if get_running_loop_or_none() is not None and asyncio.current_task() is None:
-        replace_process("an event loop was left running")
     for connection, thread in _project_threads_by_connection.copy().items():
-        is_suspect = connection.connection is not None and has_had_errors(connection)
-        if is_suspect and thread in threading.enumerate():
+        if _may_be_lost(connection) and not _has_ended(thread):
             replace_process(f"the connection of the thread {thread.name} has failed")
     try:
         os.getcwd()
@@ -52,20 +55,37 @@ def replace_process_if_spoiled() -> None:
         replace_process("its working directory was deleted")
 
 
+def _may_be_lost(connection: Any) -> bool:
+    # Only the connection's own thread could ping it, and only psycopg records a loss.
+    if connection.vendor == "mysql":
+        return connection.connection is not None and has_had_errors(connection)
+    return getattr(connection.connection, "closed", False)
+
+
 def restore_running_loop(previous: asyncio.AbstractEventLoop | None) -> None:
-    """Unmark a loop that was left running in this thread, where Django refuses all queries."""
-    if previous is not None or get_running_loop_or_none() is None:
+    """Hide a loop that was left running in this thread, until Playwright needs it again.
+
+    Playwright's sync API suspends its loop between calls, but leaves it marked as
+    running. Queries and asyncio.run() would then fail in the thread's later jobs.
+    """
+    if previous is not None or (loop := get_running_loop_or_none()) is None:
         return
-    if os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
-        return  # Projects set this to keep one browser for many jobs.
-    asyncio._set_running_loop(None)
-    logger.warning(
-        "A task or hook left an event loop running. If it uses Playwright, write "
-        "`with sync_playwright()`, or set DJANGO_ALLOW_ASYNC_UNSAFE to keep the browser."
-    )
-    if replace_process is not None:
-        # The loop's owner no longer works, and can't be stopped from here.
-        replace_process("an event loop was left running")
+    set_running_loop(None)
+    if loop not in (loops := _get_hidden_loops()):
+        _hidden.loops = [*loops, loop]
+        call_on_playwright_use(_reveal_loop)
+        if loops and replace_process is not None:
+            # One browser may be kept on purpose, but forgotten ones would pile up.
+            replace_process("several event loops were left running")
+
+
+def _get_hidden_loops() -> list[asyncio.AbstractEventLoop]:
+    return [loop for loop in getattr(_hidden, "loops", ()) if not loop.is_closed()]
+
+
+def _reveal_loop(loop: asyncio.AbstractEventLoop | None) -> None:
+    if get_running_loop_or_none() is None and loop in _get_hidden_loops():
+        set_running_loop(loop)
 
 
 def forget_closed_loop() -> None:

@@ -21,6 +21,7 @@ from django_leasequeue import origins
 from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze, UnknownTask
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
+from django_leasequeue.private_api.event_loops import get_running_loop_or_none
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.arguments import (
     may_have_annotated_values,
@@ -285,7 +286,7 @@ def _call_sync_task(
     doesn't succeed, wait for those steps, so that they can't overlap with a retry of
     the job.
     """
-    limit, running_loop = context.limit, leftover_state.get_running_loop_or_none()
+    limit, running_loop = context.limit, get_running_loop_or_none()
     previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
     previous_owner = set_thread_owner(job)
     limit.start()
