@@ -105,6 +105,19 @@ def test_timeout_ends_only_the_programs_of_its_run(worker_process, directory):
     worker.kill()
 
 
+@pytest.mark.slow
+def test_job_is_released_if_its_pool_ends_with_another_run(worker_process, directory):
+    unrelated, _ = tasks.fail_beside_shared_pool.dispatch(directory)
+    tasks.create_shared_pool.dispatch(directory)
+    job, _ = tasks.use_shared_pool.dispatch(directory)
+    worker = worker_process("--threads=3", settings=tasks.SETTINGS)
+    job = eventually(Job.objects.filter(pk=job.pk, finished_at__isnull=False).first)
+    assert (job.status, job.claims) == ("succeeded", 2)
+    Path(directory, "may_fail").write_text("1")
+    assert wait_for_status(unrelated, "failed").claims == 1
+    worker.kill()
+
+
 def test_fork_does_not_keep_the_pipes_of_another_job_open(worker_process):
     job, _ = tasks.pipe_through_program.dispatch()
     tasks.fork_during_popen.dispatch()

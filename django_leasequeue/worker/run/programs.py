@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from threading import Thread
+from threading import Event, Thread
 from uuid import UUID
 
 from django_leasequeue import clock
@@ -21,11 +21,19 @@ from django_leasequeue.worker.run.program_marks import get_mark, read_mark
 _SIGTERM_WAIT_SECONDS, _SIGKILL_WAIT_SECONDS = 1.0, 0.4
 _POLL_SECONDS = 0.02
 
+#: Set once this process has signalled a program, which other jobs may have shared.
+programs_were_ended = Event()
 
-def end_programs(*jobs: ClaimedJob) -> bool:
-    """End the programs of runs of this process, and return whether there were any."""
-    marks = {get_mark(job.token, job.id) for job in jobs if job.has_programs}
-    return bool(marks) and _end_marked(marks)
+
+def has_running_programs(job: ClaimedJob) -> bool:
+    """Return whether any program of the run is still running."""
+    return bool(_select_running(_list_pids(), {get_mark(job.token, job.id)}))
+
+
+def end_programs(*jobs: ClaimedJob) -> None:
+    """End the programs of runs of this process."""
+    if marks := {get_mark(job.token, job.id) for job in jobs if job.has_programs}:
+        _end_marked(marks)
 
 
 def start_ending_programs(
@@ -46,15 +54,16 @@ def start_ending_programs(
     return thread
 
 
-def _end_marked(marks: set[int], spare_cleanup: bool = False) -> bool:
+def _end_marked(marks: set[int], spare_cleanup: bool = False) -> None:
     if not (pids := _select_running(_list_pids(), marks)):
-        return False
+        return
+    programs_were_ended.set()
     _send_signal(pids, signal.SIGTERM)
     deadline = clock.now() + _SIGTERM_WAIT_SECONDS
     while (pids := _select_running(pids, marks)) and clock.now() < deadline:
         time.sleep(_POLL_SECONDS)
     if spare_cleanup and not pids:
-        return True
+        return
     deadline = clock.now() + _SIGKILL_WAIT_SECONDS
     # Search again each time, since the programs may have started others.
     while pids := _select_running(_list_pids(), marks):
@@ -62,7 +71,6 @@ def _end_marked(marks: set[int], spare_cleanup: bool = False) -> bool:
         if spare_cleanup or clock.now() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
-    return True
 
 
 def reap_orphans() -> None:

@@ -3,6 +3,9 @@
 Heroku and systemd signal every process. Each library reports a dead program in its own
 way, so the signal explains any error of a run that has started a program. An ordinary
 stop doesn't, since a supervisor stops its children with a message.
+
+The worker also sends SIGTERM itself, to the programs of an interrupted run. Other jobs
+may share those, such as joblib's pool, and then get to run again in a new process.
 """
 
 import asyncio
@@ -10,24 +13,25 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.db.errors import iter_chained_errors
 from django_leasequeue.exceptions import JobSuspended, LeaseQueueError, Retry
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.events import WORKER_SHUTDOWN
+from django_leasequeue.jobs.events import PROCESS_REPLACED, WORKER_SHUTDOWN
 from django_leasequeue.outcomes import Released
 from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.log import log_job_message, logger
-from django_leasequeue.worker.run.programs import end_programs
+from django_leasequeue.worker.run.programs import end_programs, programs_were_ended
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.context import JobContext
 
 # The exit statuses of a program and of its shell after SIGTERM.
 _SIGTERM_STATUSES = (-15, 143)
+_LOST_PROGRAM_ERRORS = (BrokenExecutor, ConnectionError, EOFError)
 # The program may be signalled first. A run waits this long for the worker's signal, if
 # its error does or doesn't show a SIGTERM.
 _LONG_WAIT_SECONDS, _SHORT_WAIT_SECONDS = 1.0, 0.1
@@ -58,6 +62,14 @@ def _wait_for_sigterm(
     """Yield the seconds to sleep, and raise JobSuspended if the signal arrives."""
     if context.stop_state is None or not _may_release(job, context, error):
         return
+    if (
+        programs_were_ended.is_set()
+        and context.stop_state.process_replacement_reason
+        and any(
+            isinstance(one, _LOST_PROGRAM_ERRORS) for one in iter_chained_errors(error)
+        )
+    ):
+        _release(job, context, error, PROCESS_REPLACED)
     if _shows_sigterm(error):
         seconds = _LONG_WAIT_SECONDS
     elif job.has_programs:
@@ -74,7 +86,13 @@ def _wait_for_sigterm(
             context.next_sigterm_wait_at = deadline + _SECONDS_BETWEEN_WAITS
             return
         yield _POLL_SECONDS
-    context.suspension = context.suspension or Released(why=WORKER_SHUTDOWN)
+    _release(job, context, error, WORKER_SHUTDOWN)
+
+
+def _release(
+    job: ClaimedJob, context: "JobContext", error: BaseException, why: str
+) -> NoReturn:
+    context.suspension = context.suspension or Released(why=why)
     text = " will be released, since SIGTERM has probably ended its program."
     log_job_message(logger.warning, job, text, error=redact_error(job, error))
     end_programs(job)

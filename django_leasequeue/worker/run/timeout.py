@@ -19,7 +19,11 @@ from django_leasequeue.worker.run.interrupts import (
     CoroutineInterrupter,
     ThreadInterrupter,
 )
-from django_leasequeue.worker.run.programs import end_programs, start_ending_programs
+from django_leasequeue.worker.run.programs import (
+    end_programs,
+    has_running_programs,
+    start_ending_programs,
+)
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
 from django_leasequeue.worker.sleeping import Wakeup
 
@@ -230,9 +234,10 @@ class RunTimeLimit:
 
     async def aend_programs(self, job: ClaimedJob) -> None:
         """End the programs of an `async def` task that has timed out."""
-        if await asyncio.to_thread(end_programs, job):
+        if has_running_programs(job):
             # Have the process replaced, since a global may refer to one of the programs.
             self._on_thread_interrupt()
+            await asyncio.to_thread(end_programs, job)
 
     # Hooks for subclasses.
 

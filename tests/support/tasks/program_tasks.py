@@ -168,3 +168,26 @@ def fork_during_popen():
     os.register_at_fork(before=_is_forking.set)
     multiprocessing.get_context("fork").Process(target=time.sleep, args=[300]).start()
     _has_forked.set()
+
+
+@task(takes_context=True)
+def create_shared_pool(context, directory):
+    _get_shared_processes().submit(os.system, _command(directory, "created")).result()
+    read_pid(directory, "used")
+    with context.interruptible():
+        context.interrupt(LookupError)
+        while True:
+            time.sleep(0.01)
+
+
+@task(takes_context=True)
+def use_shared_pool(context, directory):
+    read_pid(directory, "created")
+    command = "true" if context.redelivered else f"{_command(directory, 'used')} wait"
+    _get_shared_processes().submit(os.system, command).result()
+
+
+@task
+def fail_beside_shared_pool(directory):
+    read_pid(directory, "may_fail")
+    raise ValueError
