@@ -6,6 +6,7 @@ the sockets and pipes of other threads, and would keep their connections to a ga
 
 import asyncio
 import contextlib
+import contextvars
 import io
 import multiprocessing
 import os
@@ -142,6 +143,12 @@ def program_output(gate):
 @function()
 def program_with_empty_environment(gate):
     return subprocess.check_output(command(gate), env={}, text=True)
+
+
+@function()
+def program_in_empty_context(gate):
+    # Playwright starts its driver in a greenlet, which has no context variables either.
+    return int(contextvars.Context().run(subprocess.check_output, command(gate)))
 
 
 @function()

@@ -122,7 +122,7 @@ def interrupt_jobs(box, seen, ending):
         return [
             number
             for number in calls
-            if box.gate(number, "start").connections or box.job(number)["finished_at"]
+            if box.gate(number, "start").has_waiter or box.job(number)["finished_at"]
         ]
 
     while calls:

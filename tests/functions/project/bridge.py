@@ -5,6 +5,8 @@ from celery import Celery
 from tests.functions.project.calls import call
 
 app = Celery(broker="leasequeue://", backend="leasequeue://")
+# Otherwise a nightly cleanup job could take the id of a call.
+app.conf.result_expires = None
 
 
 @app.task(acks_late=True)
