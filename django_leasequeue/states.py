@@ -125,11 +125,3 @@ class StackProblem(StrEnum):
     PROCESS_SUSPENDED = "process_suspended"
     PROCESS_BLOCKED = "process_blocked"
     NO_REPLY = "no_reply"
-
-
-# A worker counts as live for this many seconds after its last heartbeat, which is six
-# heartbeat intervals.
-HEARTBEAT_TIMEOUT_SECONDS = 60.0
-# A worker is "halted" if it has free threads but takes no jobs. It may have no child with
-# a row then, so it keeps an extra, stalled row whose name has this suffix.
-HALTED_SUFFIX = ":halted"

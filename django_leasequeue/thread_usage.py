@@ -5,6 +5,9 @@ from typing import Any, NamedTuple
 
 from django.utils.translation import gettext as _
 
+# A worker is halted if it has been idle for this many seconds while a job was ready.
+_HALT_SECONDS = 60
+
 
 class ThreadUsage(NamedTuple):
     """The capacity of one or more worker processes, and the part of it that is in use.
@@ -32,6 +35,18 @@ def read_thread_usage(row: object) -> ThreadUsage | None:
     # Figures that an earlier release has pickled lack the attributes.
     values: list[Any] = [getattr(row, name, None) for name in ThreadUsage._fields]
     return None if None in values else ThreadUsage(*values)
+
+
+def describe_halt(worker: Any, queue: str, ready_seconds: float) -> str | None:
+    """Return a sentence if a worker has been idle while a job of its queue was ready."""
+    # Figures that an earlier release has pickled lack the attribute.
+    if min(getattr(worker, "idle_seconds", None) or 0, ready_seconds) < _HALT_SECONDS:
+        return None
+    return _(
+        "Worker %(worker)s has free threads, but has taken no job for over a minute, although "
+        "queue %(queue)r has ready jobs. Check its log, and whether all of its async tasks are "
+        "busy or an open transaction has locked the jobs."
+    ) % {"worker": worker.name, "queue": queue}
 
 
 def sum_thread_usage(usages: Iterable[ThreadUsage | None]) -> ThreadUsage | None:

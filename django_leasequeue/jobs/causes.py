@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Exists, QuerySet
 from django.utils.translation import gettext as _
@@ -28,13 +28,12 @@ from django_leasequeue.jobs.timed_workers import (
     filter_recent_timed_workers,
     get_timed_workers,
 )
-from django_leasequeue.states import HALTED_SUFFIX, HEARTBEAT_TIMEOUT_SECONDS, Status
+from django_leasequeue.states import Status
 from django_leasequeue.steps.reports import (
     has_open_steps_expression,
     load_open_steps,
 )
 from django_leasequeue.tasks import registry
-from django_leasequeue.thread_usage import sum_thread_usage
 from django_leasequeue.time_formats import (
     format_duration,
     format_local_time,
@@ -101,7 +100,6 @@ class CauseKind(StrEnum):
     NO_WORKER_FOR_QUEUE = "queue_not_taken"
     WORKERS_LACK_TASK = "task_missing"
     WORKER_HALTED = "worker_halted"
-    WORKERS_FULL = "workers_full"
     CONCURRENCY_LIMITED = "blocked"
     RATE_LIMITED = "rate_limited"
     AWAITS_TURN = "in_line"
@@ -137,6 +135,14 @@ class Cause:
         return {"kind": self.kind.value, "sentence": str(self), "data": data}
 
 
+class AvailableWorker(NamedTuple):
+    """A live worker that serves the job's queue, and the task names that it knows."""
+
+    name: str
+    tasks: Any
+    idle_seconds: int | None
+
+
 @dataclass
 class JobDiagnostics:
     """The data needed to explain a job's state.
@@ -151,31 +157,28 @@ class JobDiagnostics:
     rows: QuerySet[Job]
 
     @cached_property
-    def workers(self) -> list[Worker]:
-        """The live and the halted workers, at most MAX_WORKERS_TO_READ + 1."""
-        model: type[Worker] = db.get_model_from_same_app(self.rows.model, "Worker")
-        rows = model.objects.using(self.rows.db).order_by()
-        recently = db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS)
-        halted = rows.filter(name__endswith=HALTED_SUFFIX, stalled_at__gt=recently)
-        return list((rows.live() | halted)[: MAX_WORKERS_TO_READ + 1])
+    def live_workers(self) -> list[tuple[str, Any, Any, Any, int | None]]:
+        """The (name, queues, excluded queues, tasks, idle seconds) of each live worker.
 
-    @property
-    def live_workers(self) -> list[Worker]:
-        """The live workers."""
-        return [row for row in self.workers if not row.name.endswith(HALTED_SUFFIX)]
+        At most MAX_WORKERS_TO_READ + 1 workers are read.
+        """
+        model: type[Worker] = db.get_model_from_same_app(self.rows.model, "Worker")
+        live = model.objects.using(self.rows.db).live().order_by()
+        columns = live.values_list("name", "queues", "exclude", "tasks", "idle_seconds")
+        return list(columns[: MAX_WORKERS_TO_READ + 1])
 
     @property
     def is_worker_list_complete(self) -> bool:
         """Whether `live_workers` is complete, rather than cut off at MAX_WORKERS_TO_READ."""
-        return len(self.workers) <= MAX_WORKERS_TO_READ
+        return len(self.live_workers) <= MAX_WORKERS_TO_READ
 
     @cached_property
-    def workers_serving_queue(self) -> list[Worker]:
+    def workers_serving_queue(self) -> list[AvailableWorker]:
         """The live workers that serve the job's queue."""
         return [
-            worker
-            for worker in self.live_workers
-            if worker_serves_queue(worker.queues, worker.exclude, self.job.queue)
+            AvailableWorker(name, tasks, idle_seconds)
+            for name, queues, exclude, tasks, idle_seconds in self.live_workers
+            if worker_serves_queue(queues, exclude, self.job.queue)
         ]
 
     @cached_property
@@ -364,7 +367,7 @@ def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
     """
     job = diagnostics.job
     assert job.processing_until is not None
-    is_live = job.worker in {worker.name for worker in diagnostics.live_workers}
+    is_live = job.worker in {name for name, *_rest in diagnostics.live_workers}
     data = {
         "worker": job.worker,
         "until": job.processing_until,
@@ -480,37 +483,6 @@ def explain_missing_worker(diagnostics: JobDiagnostics) -> list[Cause]:
     if diagnostics.is_worker_list_complete:
         causes.append(_explain_unserved_queue(diagnostics))
     return causes
-
-
-def describe_halted_worker(name: str) -> str:
-    """Return the sentence with which why() and health checks report a halted worker."""
-    return _(
-        "Worker %(worker)s has free threads, but has been unable to take jobs for over a "
-        "minute. Check its log, and whether an open transaction has locked the due jobs."
-    ) % {"worker": name.removesuffix(HALTED_SUFFIX)}
-
-
-def explain_unused_capacity(diagnostics: JobDiagnostics) -> list[Cause]:
-    """Return a Cause if a worker has room for the ready job but doesn't take it, or else []."""
-    job = diagnostics.job
-    for row in diagnostics.workers:
-        if row.name.endswith(HALTED_SUFFIX) and worker_serves_queue(
-            row.queues, row.exclude, job.queue
-        ):
-            sentence = describe_halted_worker(row.name)
-            return [Cause(CauseKind.WORKER_HALTED, sentence, {"worker": row.name})]
-    usages = [worker.usage for worker in diagnostics.workers_serving_queue]
-    total = sum_thread_usage(usages)
-    if total is None or not all(usage and usage.is_full for usage in usages):
-        return []
-    has_room = total.busy_threads < total.threads
-    if (task := registry.find(job.task)) and task.is_async:
-        has_room = total.busy_async_tasks < total.async_tasks
-    sentence = _(
-        "Its workers are full: a process takes no job of either kind while all of its "
-        "threads or all of its async tasks are busy."
-    )
-    return [Cause(CauseKind.WORKERS_FULL, sentence)] if has_room else []
 
 
 def _explain_unserved_queue(diagnostics: JobDiagnostics) -> Cause:

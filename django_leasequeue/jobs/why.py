@@ -30,7 +30,6 @@ from django_leasequeue.jobs.causes import (
     explain_finished_job,
     explain_missing_worker,
     explain_running_job,
-    explain_unused_capacity,
     get_last_error,
     load_job_diagnostics,
     summarize_error,
@@ -38,8 +37,10 @@ from django_leasequeue.jobs.causes import (
 from django_leasequeue.jobs.error_list import UNKNOWN_TASK_CLASS_PATH
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.shares.due_times import get_due_time
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.steps.causes import explain_open_steps, explain_waits
+from django_leasequeue.thread_usage import describe_halt
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.workflows import followers
 from django_leasequeue.workflows.dependencies import REMOVED_STATUS
@@ -186,13 +187,11 @@ def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
         # A concurrency or rate limit may be exhausted even though no worker has marked
         # the job as blocked yet.
         causes += _explain_exhausted_limits(diagnostics, parse_limits(job.limits))
-    is_ready = not causes
     causes += explain_missing_worker(diagnostics)
     is_held_back = bool(causes)
-    if is_ready and not job.suspect:
-        causes += explain_unused_capacity(diagnostics)
     causes += _explain_isolated_run(job)
     if not is_held_back:
+        causes += _explain_halted_worker(diagnostics)
         causes.append(_explain_queue_position(diagnostics))
     causes += [
         cause for cause in explain_open_steps(diagnostics) if cause not in causes
@@ -494,6 +493,17 @@ def _explain_isolated_run(job: Job) -> list[Cause]:
     )
     data = {"recoveries": job.recoveries}
     return [Cause(CauseKind.RUNS_ALONE, sentence % {"count": job.recoveries}, data)]
+
+
+def _explain_halted_worker(diagnostics: JobDiagnostics) -> list[Cause]:
+    """Return a Cause if a worker has free threads but doesn't take the ready job, or else []."""
+    job = diagnostics.job
+    ready_at = max(get_due_time(job), job.unblocked_at or job.created_at)
+    seconds = (diagnostics.now - ready_at).total_seconds()
+    for worker in diagnostics.workers_serving_queue:
+        if sentence := describe_halt(worker, job.queue, seconds):
+            return [Cause(CauseKind.WORKER_HALTED, sentence, {"worker": worker.name})]
+    return []
 
 
 def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:

@@ -9,7 +9,6 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
-from django_leasequeue.states import HEARTBEAT_TIMEOUT_SECONDS
 from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 
 
@@ -104,6 +103,9 @@ class RunCount(models.Model):
         return str(self.key)
 
 
+# A worker counts as live for this many seconds after its last heartbeat, which is six
+# heartbeat intervals.
+HEARTBEAT_TIMEOUT_SECONDS = 60.0
 # Matches the workers that have sent no heartbeat since they were found to be stalled
 # (making no progress). A later heartbeat means that the worker has recovered.
 _STALLED_CONDITION = models.Q(
@@ -183,6 +185,9 @@ class Worker(models.Model):
     busy_threads = models.IntegerField(_("busy threads"), null=True)
     async_tasks = models.IntegerField(_("async tasks"), null=True)
     busy_async_tasks = models.IntegerField(_("busy async tasks"), null=True)
+    # The seconds between the worker's last claim of a job and its last heartbeat. It is 0
+    # if all threads were busy or the worker was stopping, and NULL for earlier releases.
+    idle_seconds = models.IntegerField(_("idle seconds"), null=True)
 
     objects: ClassVar[WorkerManager] = WorkerManager()
 

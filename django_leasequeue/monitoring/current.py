@@ -21,18 +21,13 @@ from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.queue import read_queue_rows
-from django_leasequeue.models.worker import get_worker_state
+from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, get_worker_state
 from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.failure_counts import read_failures
 from django_leasequeue.monitoring.trends import Failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.shares.due_times import DUE_AT
-from django_leasequeue.states import (
-    AWAITING_GROUP_STATES,
-    HEARTBEAT_TIMEOUT_SECONDS,
-    Blocked,
-    Status,
-)
+from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 from django_leasequeue.validation import as_name_tuple
 
@@ -100,7 +95,8 @@ class WorkerFigures(AsDictMixin):
     number of seconds since then. Both are None if it never stalled.
 
     `threads` and `async_tasks` are how many jobs of each kind it can run at once, and the
-    `busy_` fields how many it ran at its last heartbeat. They are None for a worker of an
+    `busy_` fields how many it ran at its last heartbeat. If it had a free thread then,
+    `idle_seconds` is the time since it last claimed a job. They are None for a worker of an
     earlier release.
     """
 
@@ -120,6 +116,7 @@ class WorkerFigures(AsDictMixin):
     busy_threads: int | None = None
     async_tasks: int | None = None
     busy_async_tasks: int | None = None
+    idle_seconds: int | None = None
 
     @property
     def usage(self) -> ThreadUsage | None:

@@ -16,7 +16,6 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.clock import to_seconds
-from django_leasequeue.jobs.causes import describe_halted_worker
 from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.as_dict import AsDictMixin
@@ -35,7 +34,7 @@ from django_leasequeue.monitoring.old_snapshots import (
 )
 from django_leasequeue.monitoring.stuck import find_stuck_jobs
 from django_leasequeue.schedules import firing
-from django_leasequeue.states import HALTED_SUFFIX, HEARTBEAT_TIMEOUT_SECONDS
+from django_leasequeue.thread_usage import describe_halt
 from django_leasequeue.time_formats import format_duration
 from django_leasequeue.validation import as_name_tuple, check_boolean, check_queue_name
 
@@ -105,8 +104,8 @@ class Problem(AsDictMixin):
 
     - For a problem: "age", "stuck", "schedule", "failures", "silent", "stalled",
       "host", "workers" or "read_only".
-    - For a warning: "stranded", "no_worker", "long_run", "old_snapshot", "paused" or
-      "blocked". If `Limits.host` is set, "stalled" is a warning too.
+    - For a warning: "stranded", "no_worker", "halted", "long_run", "old_snapshot",
+      "paused" or "blocked". If `Limits.host` is set, "stalled" is a warning too.
 
     If there are very many problems of one kind, only the first ones are listed. A final
     entry then gives the number of the others in `data["further"]`.
@@ -179,6 +178,7 @@ def evaluate_health(
     warning_checks: list[Callable[[Figures, Limits], Iterator[Problem]]] = [
         _check_jobs_of_dead_workers,
         _check_no_live_worker,
+        _check_halted_workers,
         _check_long_runs,
         partial(_check_old_snapshot, session_details=session_details),
         _check_paused_queues,
@@ -403,17 +403,12 @@ def _check_unresponsive_workers(snapshot: Figures, limits: Limits) -> Iterator[P
 def _check_stalled_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     for worker in snapshot.workers:
         is_checked = not limits.queues or any(map(worker.takes, limits.queues))
-        data = {"worker": worker.name, "since": worker.since_stall}
-        if worker.name.endswith(HALTED_SUFFIX):
-            queues = [q for q in snapshot.need_workers if q in (limits.queues or [q])]
-            is_current = (worker.since_stall or 0) < HEARTBEAT_TIMEOUT_SECONDS
-            if is_current and any(map(worker.takes, queues)):
-                yield Problem("stalled", describe_halted_worker(worker.name), data)
-        elif is_checked and worker.stalled_recently:
+        if is_checked and worker.stalled_recently:
             sentence = _(
                 "Worker %(worker)r was stalled %(span)s ago: it had stopped claiming jobs or "
                 "storing outcomes. The log has the stacks of its threads."
             )
+            data = {"worker": worker.name, "since": worker.since_stall}
             yield _make_problem(
                 "stalled", sentence, data, span=format_duration(worker.since_stall or 0)
             )
@@ -455,6 +450,21 @@ def _check_no_live_worker(snapshot: Figures, limits: Limits) -> Iterator[Problem
             yield _make_problem("no_worker", sentence, {})
         elif timed_workers[0].is_overdue:
             yield Problem("no_worker", timed_workers[0].describe(), {})
+
+
+def _check_halted_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    """Yield a warning for each queue whose jobs wait for a worker that has free threads.
+
+    This isn't a problem, because options such as --max-jobs 1 cause it on purpose.
+    """
+    for queue, age in _get_longest_wait_per_queue(snapshot, limits):
+        for worker in snapshot.workers:
+            is_serving = worker.is_live and worker.takes(queue)
+            if is_serving and (sentence := describe_halt(worker, queue, age)):
+                yield Problem(
+                    "halted", sentence, {"worker": worker.name, "queue": queue}
+                )
+                break
 
 
 def _check_long_runs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:

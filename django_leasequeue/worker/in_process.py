@@ -105,16 +105,9 @@ class InProcessWorker:
         self._held_runs = HeldRuns()
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self.name = generate_worker_name()
-        self._heartbeat = (
-            Heartbeat(
-                options,
-                lambda: [1] if self._is_halted and not self.stop.is_requested else [],
-            )
-            if register
-            else None
-        )
-        self._is_halted = True
+        self._heartbeat = Heartbeat(options) if register else None
         self._usage = ThreadUsage(options.threads, 0, options.async_tasks, 0)
+        self._last_claim_at = clock.now()
         # The runjobs command reads these attributes, which a Supervisor also has.
         self.gave_up_draining, self.is_database_responsive = False, True
         self._lease_keeper = LeaseKeeper(
@@ -137,7 +130,13 @@ class InProcessWorker:
             middleware.load_middleware()
             reinstall_handlers()
             if self._heartbeat is not None:
-                self._heartbeat.register(name, os.getpid(), tasks, lambda: self._usage)
+                self._heartbeat.register(
+                    name,
+                    os.getpid(),
+                    tasks,
+                    lambda: self._usage,
+                    self._get_idle_seconds,
+                )
             self._lease_keeper.start()
             logger.info("Worker %s is running jobs in this process.", name)
             try:
@@ -244,6 +243,7 @@ class InProcessWorker:
 
     def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         if jobs:
+            self._last_claim_at = clock.now()
             self._lease_keeper.add_claimed_jobs(token, group_by_lease_terms(jobs))
         else:
             self._lease_table.remove_token(token)
@@ -254,13 +254,13 @@ class InProcessWorker:
         self._lease_table.remove_jobs(token, ids)
         self._drain_progress.add(outcome_label, len(ids))
 
-    def report_halted(self, is_halted: bool) -> None:
-        self._is_halted = is_halted
-        if self._heartbeat is not None:
-            self._heartbeat.reset_halt(1)
-
     def report_usage(self, usage: ThreadUsage) -> None:
         self._usage = usage
+
+    def _get_idle_seconds(self) -> int:
+        if self.stop.is_requested or self._usage.busy_threads >= self._options.threads:
+            return 0
+        return int(clock.now() - self._last_claim_at)
 
     def report_idle(self) -> None:
         if self._options.drain:

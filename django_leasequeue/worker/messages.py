@@ -290,9 +290,6 @@ class SupervisorLink(Protocol):
     def report_usage(self, usage: ThreadUsage) -> None:
         """Report how many threads are busy, for the next heartbeats."""
 
-    def report_halted(self, is_halted: bool) -> None:
-        """Report whether this process fails to take jobs although it has free threads."""
-
     def report_idle(self) -> None:
         """Report that no job is running here and that the last claim found none due."""
 
@@ -516,9 +513,6 @@ class PipeToSupervisor:
     def report_usage(self, usage: ThreadUsage) -> None:
         self._sender.send({"do": "usage", "counts": usage})
 
-    def report_halted(self, is_halted: bool) -> None:
-        self._sender.send({"do": "halted", "value": is_halted})
-
     def report_idle(self) -> None:
         """Report that this child is idle. The supervisor only needs to know when draining."""
         if self._is_draining:
@@ -537,8 +531,7 @@ class PipeToSupervisor:
         self._sender.send({"do": "tasks", "names": tasks})
         # Wait for space, since the list of task names may have filled the pipe.
         self._sender.send(
-            {"do": "ready", "name": name, "stacks": True, "halted": True},
-            _SEND_TIMEOUT_SECONDS,
+            {"do": "ready", "name": name, "stacks": True}, _SEND_TIMEOUT_SECONDS
         )
 
     def report_stack(self, request_id: int, reply: dict[str, Any]) -> None:

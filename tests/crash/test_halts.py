@@ -4,14 +4,13 @@ import os
 import signal
 import sys
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pytest
-from django.db import OperationalError, connection
 
-from django_leasequeue import db
+from django_leasequeue import db, thread_usage
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring.health import Limits, health
-from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.stopping import StopLevel
@@ -19,7 +18,7 @@ from django_leasequeue.worker.supervisor import child_process, heartbeat
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
 from tests.support.factories import make_worker
-from tests.support.helpers import eventually, in_thread
+from tests.support.helpers import eventually, in_thread, worker_environment
 from tests.support.job_rows import row
 from tests.support.tasks import halts
 from tests.support.workers import options
@@ -31,7 +30,8 @@ SETTINGS = {"TASK_MODULES": [halts.__name__], "STALL_TIMEOUT": 3}
 def report_halts_soon(monkeypatch, settings):
     settings.LEASEQUEUE = {"TASK_MODULES": [halts.__name__]}
     monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr(heartbeat, "_MAX_HALT_SECONDS", 0.3)
+    monkeypatch.setattr(os, "environ", worker_environment({}))
+    monkeypatch.setattr(thread_usage, "_HALT_SECONDS", 1)
 
 
 @contextmanager
@@ -46,14 +46,9 @@ def running(worker_class, **overrides):
 
 def count_reports(job, **limits):
     """Return how many of the health check and why() report a halt."""
-    problems = health("default", Limits(**limits)).problems
-    kinds = [entry.kind for entry in (*problems, *job.why())]
-    return kinds.count("stalled") + kinds.count("worker_halted")
-
-
-def wait_for_recovery(job):
-    eventually(lambda: row(job)["status"] == "succeeded")
-    eventually(lambda: not Worker.objects.stalled().exists())
+    warnings = health("default", Limits(**limits)).warnings
+    kinds = [entry.kind for entry in (*warnings, *job.why())]
+    return kinds.count("halted") + kinds.count("worker_halted")
 
 
 def test_child_exceeds_max_jobs_until_it_can_be_replaced(worker, announcement):
@@ -82,92 +77,69 @@ def test_job_that_hangs_on_an_abandoned_lock_runs_again(worker_process):
         1,
         0,
     )
+    assert job.redelivered
+    assert "worker_stalled" in str(job.events)
+    assert "--shutdown-timeout" not in process.output
+
+
+def test_old_child_is_reported_if_its_replacement_never_gets_ready(
+    monkeypatch, announcement
+):
+    command = [sys.executable, "-c", "raise SystemExit(1)"]
+    with running(Supervisor, processes=1, threads=1, max_jobs=1):
+        eventually(lambda: Worker.objects.filter(idle_seconds__gt=0).exists())
+        monkeypatch.setattr(child_process, "build_child_command", lambda _: command)
+        tasks.announce_then_wait.dispatch(announcement.path)
+        announcement.wait()
+        job = tasks.add.dispatch(1, 2).job
+        eventually(lambda: count_reports(job) == 2)
+        assert Worker.objects.get().stalled_at is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("worker_class", [Supervisor, InProcessWorker])
+def test_claim_resets_idle_time_and_busy_threads_stop_it(worker_class, announcement):
+    def get_idle_seconds():
+        return Worker.objects.values_list("idle_seconds", flat=True).first()
+
+    with running(worker_class, processes=1, threads=1):
+        eventually(get_idle_seconds)
+        eventually(lambda: tasks.add.dispatch(1, 2) and get_idle_seconds() == 0)
+        tasks.announce_then_wait.dispatch(announcement.path)
+        announcement.wait()
+        later = db.database_now("default") + timedelta(seconds=2)
+        eventually(Worker.objects.filter(last_seen_at__gt=later, idle_seconds=0).exists)
+        announcement.release()
+
+
+def test_full_async_tasks_are_reported():
+    halts.wait_until_stopped.dispatch()
+    job = tasks.add.dispatch(1, 2).job
+    with running(InProcessWorker, async_tasks=1):
+        eventually(lambda: count_reports(job) == 2)
 
 
 @pytest.mark.parametrize(
-    "code", ["raise SystemExit(1)", "import signal; signal.pause()"]
-)
-def test_child_that_never_gets_ready_is_reported(monkeypatch, code):
-    monkeypatch.setattr(
-        child_process, "build_child_command", lambda _: [sys.executable, "-c", code]
-    )
-    job = tasks.add.dispatch(1, 2).job
-    with running(Supervisor):
-        eventually(lambda: count_reports(job) == 2)
-    assert not Worker.objects.exists()
-
-
-def test_failing_claims_are_reported_until_one_succeeds(monkeypatch):
-    claim, is_failing, reports = Claimer._execute_claim, True, []
-
-    def fail(self, *args):
-        # The retry of a failed claim only looks for the jobs that the claim may have taken.
-        if is_failing and self._unanswered_claim_sent_at is None:
-            raise OperationalError("no")
-        return claim(self, *args)
-
-    monkeypatch.setattr(Claimer, "_execute_claim", fail)
-    monkeypatch.setattr(
-        heartbeat.Heartbeat, "reset_halt", lambda _, n: reports.append(n)
-    )
-    job = tasks.add.dispatch(1, 2).job
-    with running(InProcessWorker):
-        eventually(lambda: count_reports(job) == 2)
-        assert not reports
-        is_failing = False
-        wait_for_recovery(job)
-
-
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
-def test_locked_job_is_reported(second_connection):
-    job = tasks.add.dispatch(1, 2).job
-    with second_connection.cursor() as cursor:
-        cursor.execute("BEGIN")
-        cursor.execute(
-            f"SELECT 1 FROM {Job._meta.db_table} WHERE id = %s FOR UPDATE", [job.pk]
-        )
-        with running(InProcessWorker):
-            eventually(lambda: count_reports(job) == 2)
-            cursor.execute("ROLLBACK")
-            wait_for_recovery(job)
-
-
-def test_halt_is_reported_only_for_jobs_that_wait_for_the_worker():
-    make_worker(name="a:halted", queues=["mail"], stalled_at=db.DatabaseNow())
-    assert count_reports(tasks.add.dispatch(1, 2).job) == 0
-    assert (
-        count_reports(tasks.add.using(queue="mail", delay=600).dispatch(1, 2).job) == 0
-    )
-    job = tasks.add.using(queue="mail").dispatch(1, 2).job
-    assert count_reports(job) == 2
-    assert count_reports(job, queues=["default"]) == 1
-    Queue.objects.pause("mail")
-    assert count_reports(job) == 0
-    Queue.objects.resume("mail")
-    Worker.objects.update(
-        stalled_at=db.DatabaseNow(-90), last_seen_at=db.DatabaseNow(-99)
-    )
-    assert count_reports(job) == 0
-
-
-@pytest.mark.parametrize(
-    ("threads", "async_tasks", "expected"),
+    ("worker_fields", "job_fields", "expected"),
     [
-        (2, 0, [False, True]),
-        (0, 2, [True, False]),
-        (1, 1, [False, False]),
-        (None, None, [False, False]),
+        ({}, {}, 2),
+        ({"idle_seconds": 0}, {}, 0),
+        ({"idle_seconds": None}, {}, 0),
+        ({"queues": ["mail"]}, {}, 0),
+        ({"last_seen_at": db.DatabaseNow(-90)}, {}, 0),
+        ({}, {"run_at": db.DatabaseNow()}, 0),
+        ({}, {"unblocked_at": db.DatabaseNow()}, 0),
     ],
 )
-def test_why_says_that_jobs_of_the_other_kind_fill_the_worker(
-    threads, async_tasks, expected
+def test_halt_needs_an_idle_worker_and_a_waiting_job(
+    monkeypatch, worker_fields, job_fields, expected
 ):
-    jobs = [tasks.add.dispatch(1, 2).job, halts.do_nothing_async.dispatch().job]
-    make_worker(
-        tasks=[job.task for job in jobs],
-        threads=2,
-        busy_threads=threads,
-        async_tasks=2,
-        busy_async_tasks=async_tasks,
-    )
-    assert [job.why()[0].kind == "workers_full" for job in jobs] == expected
+    monkeypatch.setattr(thread_usage, "_HALT_SECONDS", 600)
+    job, long_ago = tasks.add.dispatch(1, 2).job, db.DatabaseNow(-900)
+    make_worker(tasks=[job.task])
+    Worker.objects.update(**{"idle_seconds": 900} | worker_fields)
+    Job.objects.update(**{"run_at": long_ago, "created_at": long_ago} | job_fields)
+    assert count_reports(job) == expected
+    assert health("default", Limits(max_age=None, need_workers=False)).is_well
+    Queue.objects.pause("default")
+    assert count_reports(job) == 0

@@ -144,6 +144,7 @@ def test_worker_defaults():
         "busy_threads": None,
         "async_tasks": None,
         "busy_async_tasks": None,
+        "idle_seconds": None,
     }
 
 

@@ -351,11 +351,10 @@ def test_no_live_worker_takes_the_queue(queues, exclude, taken):
     )
 
 
-def test_unused_capacity_comes_before_the_position():
-    make_worker(threads=4, busy_threads=0, async_tasks=1, busy_async_tasks=1)
+def test_halted_worker_comes_before_the_position():
+    make_worker(idle_seconds=90)
     job = add.dispatch(1, 2).job
-    assert cause_kinds(job) == [CauseKind.WORKERS_FULL, CauseKind.NEXT_IN_QUEUE]
-    make_worker(name="a:halted", stalled_at=DatabaseNow())
+    Job.objects.update(run_at=DatabaseNow(-90), created_at=DatabaseNow(-90))
     assert cause_kinds(job) == [CauseKind.WORKER_HALTED, CauseKind.NEXT_IN_QUEUE]
 
 

@@ -38,7 +38,7 @@ NOT_MODELLED = {
     "let_expire": "the driver passes it for several jobs",
     "kwargs": "stored and replaced together with args",
     "unknown_status unknown_task read_only": "need another release or a broken database",
-    "worker_halted workers_full": "the model has no threads",
+    "worker_halted": "the model has no threads",
     "no_worker queue_not_taken task_missing": "the model has one worker that takes all jobs",
     "in_line": "like next and behind: see comparison.agrees()",
 }

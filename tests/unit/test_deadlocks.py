@@ -1,5 +1,6 @@
 """Tests for telling a wait for an abandoned lock from the waits of a long job."""
 
+import itertools
 import multiprocessing
 import queue
 import threading
@@ -8,9 +9,29 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_leasequeue.worker.child.deadlocks import _find_blocked_frames
+from django_leasequeue.worker.child import deadlocks
+from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.run.stacks import get_current_frames
 from tests.support.helpers import eventually
+
+
+@pytest.fixture(autouse=True)
+def logged_jobs(monkeypatch):
+    """Let an hour pass between two checks, and return the jobs that get logged."""
+    jobs, clock = [], SimpleNamespace(now=itertools.count(step=3600).__next__)
+    monkeypatch.setattr(deadlocks, "clock", clock)
+    monkeypatch.setattr(
+        deadlocks,
+        "log_job_message",
+        lambda _, job, *args: jobs.append(job),
+    )
+    return jobs
+
+
+def is_deadlocked(runs):
+    detector = deadlocks.DeadlockDetector()
+    assert not detector.is_deadlocked(runs)
+    return detector.is_deadlocked(runs)
 
 
 @pytest.fixture
@@ -35,7 +56,8 @@ def start():
             return places[-1] == places[-2]
 
         eventually(has_stopped)
-        return SimpleNamespace(
+        return Run(
+            task=None,
             job=SimpleNamespace(thread_id=thread.ident, event_loop=None),
             context=SimpleNamespace(limit=SimpleNamespace(was_interrupted=False)),
         )
@@ -45,14 +67,12 @@ def start():
 
 
 @pytest.mark.parametrize("code", ["with x: pass", "x.acquire()"])
-@pytest.mark.parametrize(
-    "kind", [threading.Lock, threading.RLock, threading.Semaphore, threading.Condition]
-)
+@pytest.mark.parametrize("kind", [threading.Lock, threading.RLock])
 def test_wait_for_a_lock_is_recognized(start, code, kind):
     run = start(code, kind())
-    eventually(lambda: _find_blocked_frames([run]))
+    eventually(lambda: is_deadlocked([run]))
     run.context.limit.was_interrupted = True
-    assert not _find_blocked_frames([run])
+    assert not is_deadlocked([run])
 
 
 @pytest.mark.parametrize(
@@ -61,15 +81,17 @@ def test_wait_for_a_lock_is_recognized(start, code, kind):
         ("x.get()", queue.Queue),
         ("x.get()", queue.SimpleQueue),
         ("x.acquire(timeout=600)", threading.Lock),
+        ("x.acquire()", threading.Semaphore),
         ("with x: pass", multiprocessing.Lock),
     ],
 )
-def test_job_in_another_wait_keeps_the_process_alive(start, code, kind):
+def test_job_in_another_wait_keeps_the_process_alive(start, logged_jobs, code, kind):
     runs = [start("with x: pass", threading.Lock()), start(code, kind(), "export")]
-    assert not _find_blocked_frames(runs)
+    assert not is_deadlocked(runs)
+    eventually(lambda: not is_deadlocked(runs) and runs[0].job in logged_jobs)
 
 
 def test_thread_in_the_same_module_may_hold_the_lock(start):
     run = start("with x: pass", threading.Lock())
     start("x.get()", queue.Queue())
-    eventually(lambda: not _find_blocked_frames([run]))
+    eventually(lambda: not is_deadlocked([run]))

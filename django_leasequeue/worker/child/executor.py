@@ -316,11 +316,13 @@ class Executor:
         if self._outcome_writer.thread in stalled:
             self._outcome_writer = self._outcome_writer.create_replacement()
 
-    def abandon_running_jobs(self, release: bool) -> int:
+    def abandon_running_jobs(
+        self, release: bool, reason: str = events.WORKER_SHUTDOWN
+    ) -> int:
         """Stop waiting for the jobs that are still running, and return how many there are.
 
-        If `release` is true, release the jobs here; otherwise the supervisor releases
-        them.
+        If `release` is true, release the jobs here, with `reason` in their history;
+        otherwise the supervisor releases them.
         """
         unfinished = [
             run
@@ -342,7 +344,7 @@ class Executor:
                     [(run, callbacks.record_run_end(run, success, written))]
                 )
             elif release:
-                why = None if run.started_at is None else events.WORKER_SHUTDOWN
+                why = None if run.started_at is None else reason
                 self._outcome_writer.queue_outcome(run, Released(why=why))
             elif run.tracing_span is not None:
                 run.tracing_span.end(Released())

@@ -64,6 +64,7 @@ _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 _TELEMETRY_FLUSH_SECONDS = 1.0
 # An upper bound on the total seconds spent waiting for threads when the loop shuts down.
 _MAX_SHUTDOWN_CLEANUP_SECONDS = 60.0
+_DEADLOCK_REASON = "they wait for a lock that an interrupted task may have left held"
 
 
 class WorkerLoop:
@@ -97,8 +98,6 @@ class WorkerLoop:
         self._jobs_until_process_restart = options.max_jobs
         # The `clock.now()` time of the next check on running and prefetched jobs.
         self._next_held_job_check_at = 0.0
-        # A process counts as halted until its first successful claim.
-        self._is_halted = True
         self._has_row_locks = connections[
             options.database
         ].features.has_select_for_update
@@ -228,8 +227,13 @@ class WorkerLoop:
             self._share_sweeper.close()
             self._wait_for_running_jobs()
             stall_watch.extra_timeout_seconds = _MAX_SHUTDOWN_CLEANUP_SECONDS
+            is_deadlocked = self._stop_state.reason == _DEADLOCK_REASON
             unfinished = self._executor.abandon_running_jobs(
-                release=not self._supervisor_link.are_jobs_released_on_exit
+                release=is_deadlocked
+                or not self._supervisor_link.are_jobs_released_on_exit,
+                reason=events.WORKER_STALLED
+                if is_deadlocked
+                else events.WORKER_SHUTDOWN,
             )
             is_immediate = self._stop_state.level is StopLevel.IMMEDIATE
             running_callbacks = self._executor.close(
@@ -251,7 +255,9 @@ class WorkerLoop:
             for thread in self._background_threads:
                 thread.close(_BACKGROUND_THREAD_JOIN_SECONDS)
             self._idle_sleep.close()
-        if unfinished:
+        if unfinished and is_deadlocked:
+            logger.warning("Releasing the remaining jobs: %s.", _DEADLOCK_REASON)
+        elif unfinished:
             logger.warning(
                 "Releasing jobs that did not finish in time (%s): %s. They will start "
                 "over. To keep their progress, use steps or context.each(), or raise "
@@ -276,7 +282,6 @@ class WorkerLoop:
             self._executor.is_queue_empty = False
             return
         if limit < 1 or solo is None:
-            self._set_halted(self._executor.free_capacity > 0)
             self._idle_sleep.record_unavailable()
             sweep_in = self._share_sweeper.seconds_until_sweep
             self._wakeup.sleep(min(_HELD_JOB_CHECK_INTERVAL_SECONDS, sweep_in))
@@ -289,7 +294,6 @@ class WorkerLoop:
         claim = self._claimer.claim(
             1 if solo else limit, solo, self._executor.free_capacity
         )
-        self._set_halted(claim is None or _has_missed_due_jobs(claim))
         if claim is None:
             self._idle_sleep.record_unavailable()
             return
@@ -403,11 +407,6 @@ class WorkerLoop:
             return None
         return self._jobs_until_process_restart
 
-    def _set_halted(self, is_halted: bool) -> None:
-        if is_halted != self._is_halted:
-            self._is_halted = is_halted
-            self._supervisor_link.report_halted(is_halted)
-
     def _check_held_jobs(self) -> None:
         """Detect expired leases, release jobs that haven't started, and check dependencies."""
         if clock.now() >= self._next_held_job_check_at:
@@ -475,9 +474,6 @@ class WorkerLoop:
                 return
             self._check_held_jobs()
             self._executor.queue_callbacks_for_killed_runs()
-            self._set_halted(
-                self._executor.free_capacity > 0 and self._jobs_until_stop != 0
-            )
             if self._executor.timeout_policy.is_replacing_process:
                 self._stop_if_deadlocked(detector)
             remaining = (
@@ -494,14 +490,8 @@ class WorkerLoop:
             has_callbacks = len(self._held_runs) > len(runs)
             self._stop_state.request(
                 StopLevel.GRACEFUL if has_callbacks else StopLevel.IMMEDIATE,
-                "they wait for a lock that an interrupted task may have left held",
+                _DEADLOCK_REASON,
             )
-
-
-def _has_missed_due_jobs(claim: ClaimResult) -> bool:
-    """Return whether a claim achieved nothing although jobs are due."""
-    has_progress = claim.jobs or claim.processed_jobs_waiting_for_limits
-    return not (has_progress or _has_emptied_queue(claim, 1))
 
 
 def _has_emptied_queue(claim: ClaimResult, limit: int) -> bool:

@@ -11,10 +11,7 @@ from dataclasses import replace
 from django_leasequeue import clock
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.supervisor.child_process import (
-    ChildProcess,
-    is_process_suspended,
-)
+from django_leasequeue.worker.supervisor.child_process import ChildProcess
 
 # With --drain, give up after this many child processes in a row die before starting a job.
 _MAX_FAILED_STARTS = 5
@@ -67,6 +64,8 @@ class ChildSlot:
         self.needs_no_more_children = is_for_isolated_jobs
         # The number of consecutive crashes, and of those that happened before any job started.
         self.consecutive_crashes = self.consecutive_failed_starts = 0
+        # The `clock.now()` time at which a child of this slot last claimed a job.
+        self.last_claim_at = clock.now()
 
     def on_jobs_released(self, is_stopping: bool) -> None:
         """Schedule the next child process, if one is needed.
@@ -208,19 +207,6 @@ class ChildPool:
             for slot in self._slots
             for child in (slot.child, *slot.retiring_children)
             if child is not None
-        ]
-
-    def get_halted_slots(self) -> list[int]:
-        """Return the numbers of the slots that should take jobs but don't. Thread-safe."""
-        return [
-            slot.number
-            for slot in self._slots
-            if not (slot.is_for_isolated_jobs or slot.needs_no_more_children)
-            and (
-                (child := slot.child) is None
-                or child.is_halted
-                or is_process_suspended(child.pid)
-            )
         ]
 
     def get_slot(self, child: ChildProcess) -> ChildSlot:

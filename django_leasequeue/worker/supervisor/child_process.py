@@ -69,8 +69,6 @@ class ChildProcess:
         # has been asked to stop claiming jobs. `is_exiting`: it has reported that it is
         # exiting.
         self.is_idle = self.stop_requested = self.is_exiting = False
-        # Whether the child takes no jobs although it has free threads, as while it starts.
-        self.is_halted = True
         # Whether another child has released jobs since this one began its latest claim.
         self.may_have_missed_jobs = False
         # Whether the child was stopped by a signal at the last is_suspended() call.

@@ -17,9 +17,7 @@ from django.db import Error, connections, models
 from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
 from django_leasequeue.private_api.querysets import raw_delete
-from django_leasequeue.states import HALTED_SUFFIX
 from django_leasequeue.thread_usage import ThreadUsage
-from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.statement_timeout import (
     StatementTimeout,
@@ -28,8 +26,6 @@ from django_leasequeue.worker.statement_timeout import (
 
 # Seconds between heartbeats.
 HEARTBEAT_INTERVAL_SECONDS = 10.0
-# Seconds for which a process may take no jobs, as during its start, before that is reported.
-_MAX_HALT_SECONDS = 60.0
 # Seconds after which the row of a worker that died without cleaning up is deleted.
 _DEAD_WORKER_RETENTION_SECONDS = 24 * 3600.0
 # The `worker` column holds 255 characters, and a host name alone can be that long.
@@ -52,11 +48,13 @@ class _WorkerProcess(NamedTuple):
     pid: int
     tasks: list[str]
     get_usage: Callable[[], ThreadUsage | None]
+    get_idle_seconds: Callable[[], int]
 
     def get_usage_columns(self) -> dict[str, int | None]:
         """Return the values of the columns that say how many threads are busy."""
         usage = self.get_usage()
-        return dict.fromkeys(ThreadUsage._fields) if usage is None else usage._asdict()
+        columns = usage._asdict() if usage else dict.fromkeys(ThreadUsage._fields)
+        return {**columns, "idle_seconds": self.get_idle_seconds()}
 
 
 class Heartbeat:
@@ -69,18 +67,13 @@ class Heartbeat:
     instead. Its row is then kept after it exits, so that health checks can report the
     problem.
 
-    `get_halted()` returns the numbers of the processes that take no jobs at the moment.
-
-    `write_heartbeat_if_due()` and `close()` use the database, and may only be called in
-    the thread that renews leases. The other methods may be called in any thread.
+    `register()`, `unregister()` and `set_stalled()` may be called in any thread. The
+    other methods use the database, and may only be called in the thread that renews
+    leases.
     """
 
-    def __init__(
-        self, options: WorkerOptions, get_halted: Callable[[], list[int]] = list
-    ) -> None:
-        self._options, self._get_halted = options, get_halted
-        self._halted_since: dict[int, float] = {}
-        self._halted_row_name: str | None = None
+    def __init__(self, options: WorkerOptions) -> None:
+        self._options = options
         self._lock = threading.Lock()
         self._running_workers: dict[str, _WorkerProcess] = {}
         self._exited_worker_names: set[str] = set()
@@ -96,13 +89,16 @@ class Heartbeat:
         pid: int,
         tasks: list[str],
         get_usage: Callable[[], ThreadUsage | None] = lambda: None,
+        get_idle_seconds: Callable[[], int] = lambda: 0,
     ) -> None:
         """Add a worker, whose row is created by the next heartbeat.
 
-        Each heartbeat stores the result of `get_usage()` in the row.
+        Each heartbeat stores the results of `get_usage()` and `get_idle_seconds()` in the row.
         """
         with self._lock:
-            self._running_workers[name] = _WorkerProcess(pid, tasks, get_usage)
+            self._running_workers[name] = _WorkerProcess(
+                pid, tasks, get_usage, get_idle_seconds
+            )
             self.next_heartbeat_at = 0.0
 
     def unregister(self, name: str) -> None:
@@ -126,44 +122,17 @@ class Heartbeat:
                 self._stalled_worker_names.discard(name)
             self.next_heartbeat_at = 0.0
 
-    def reset_halt(self, number: int) -> None:
-        """Record that a process has been working since the last heartbeat."""
-        with self._lock:
-            self._halted_since.pop(number, None)
-
-    def _check_for_halt(self) -> None:
-        """Decide whether the worker needs the extra row that says that it is halted."""
-        now, before = clock.now(), self._halted_since
-        self._halted_since = {n: before.get(n, now) for n in self._get_halted()}
-        if now - min(self._halted_since.values(), default=now) < _MAX_HALT_SECONDS:
-            self._end_halt()
-        elif self._halted_row_name is None:
-            self._halted_row_name = generate_worker_name() + HALTED_SUFFIX
-            logger.warning(
-                "This worker is halted: a process has been unable to take jobs for a minute."
-            )
-
-    def _end_halt(self) -> None:
-        if self._halted_row_name is not None:
-            self._exited_worker_names.add(self._halted_row_name)
-            self._halted_row_name = None
-
     def write_heartbeat_if_due(self) -> None:
         """Write the Worker rows if a heartbeat is due. Database errors are propagated."""
         if clock.now() < self.next_heartbeat_at:
             return
         with self._lock:
             self.next_heartbeat_at = clock.now() + HEARTBEAT_INTERVAL_SECONDS
-            self._check_for_halt()
             running, exited = (
                 dict(self._running_workers),
                 set(self._exited_worker_names),
             )
             stalled = {name: running.pop(name) for name in self._stalled_worker_names}
-        if self._halted_row_name is not None:
-            stalled[self._halted_row_name] = _WorkerProcess(
-                os.getpid(), [], lambda: None
-            )
         self._mark_workers_stalled(stalled)
         workers, now = self._get_worker_queryset(), db.DatabaseNow()
         if exited:
@@ -186,7 +155,6 @@ class Heartbeat:
 
         Rows that remain become stale and are deleted later.
         """
-        self._end_halt()
         try:
             self._mark_workers_stalled({})
             names = {

@@ -94,12 +94,7 @@ class Supervisor:
         self._child_pool = ChildPool(options, self._on_child_exit)
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self._drain_progress = progress
-        self._heartbeat = Heartbeat(
-            options,
-            lambda: (
-                [] if self.stop.is_requested else self._child_pool.get_halted_slots()
-            ),
-        )
+        self._heartbeat = Heartbeat(options)
         self._lease_keeper = LeaseKeeper(
             options.database, self._lease_table, self, self._heartbeat
         )
@@ -220,6 +215,18 @@ class Supervisor:
     def _request_child_for_isolated_jobs(self) -> None:
         if not self.stop.is_requested:
             self._child_pool.start_child_for_isolated_jobs()
+
+    def _get_idle_seconds(self, slot: ChildSlot) -> int:
+        """Return Worker.idle_seconds for a slot's children. Called in the lease keeper's thread.
+
+        Old children share the value, since a replacement that fails to start has no row.
+        """
+        if self.stop.is_requested or slot.is_for_isolated_jobs:
+            return 0
+        usage = child.usage if (child := slot.child) else None
+        if usage and usage.busy_threads >= self._options.threads:
+            return 0
+        return int(clock.now() - slot.last_claim_at)
 
     def _enforce_memory_limit(self) -> None:
         """Ask each child that uses more than --max-memory to finish its jobs and exit."""
@@ -551,6 +558,7 @@ class Supervisor:
                 child.is_idle = child.may_have_missed_jobs = False
                 self._lease_keeper.register_claim_token(UUID(token), child)
             case {"do": "claimed", "token": token, "term": term, "ids": ids}:
+                slot.last_claim_at = clock.now()
                 self._lease_keeper.add_claimed_jobs(UUID(token), {tuple(term): ids})
             case {"do": "unused", "token": token}:
                 self._lease_table.remove_token(UUID(token))
@@ -581,20 +589,19 @@ class Supervisor:
                 self._lease_keeper.add_stack_reply(request_id, reply)
             case {"do": "idle"}:
                 child.is_idle = not child.may_have_missed_jobs
-            case {"do": "halted", "value": is_halted}:
-                child.is_halted = is_halted
-                if slot.child is child:
-                    self._heartbeat.reset_halt(slot.number)
             case {"do": "usage", "counts": counts}:
                 child.usage = ThreadUsage(*counts)
             case {"do": "tasks", "names": names}:
                 child.task_names += names
             case {"do": "ready", "name": name}:
                 child.worker_name, self._was_any_child_ready = name, True
-                child.is_halted = message.get("halted", False)
                 child.can_report_stacks = message.get("stacks", False)
                 self._heartbeat.register(
-                    name, child.pid, child.task_names, lambda: child.usage
+                    name,
+                    child.pid,
+                    child.task_names,
+                    lambda: child.usage,
+                    partial(self._get_idle_seconds, slot),
                 )
                 logger.info(
                     "Child %s is ready as worker %s.",

@@ -1,5 +1,6 @@
 """Tasks that leave a lock held, or wait for it."""
 
+import asyncio
 import threading
 import time
 
@@ -25,5 +26,5 @@ def use_lock(context):
 
 
 @task
-async def do_nothing_async():
-    pass
+async def wait_until_stopped():
+    await asyncio.Event().wait()
