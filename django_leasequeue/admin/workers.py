@@ -125,7 +125,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             "name",
             ("state", "host", "pid"),
             display.make_field_displays(
-                Worker, display.format_count, *ThreadUsage._fields
+                Worker, display.format_count, *ThreadUsage._fields, "idle_seconds"
             ),
         ),
         fieldset(
