@@ -19,6 +19,8 @@ class Function:
     outlives_exit: bool = False
     # Whether the function's program escapes a signal to the script's process group.
     escapes_group: bool = False
+    # Whether the function works in a thread of its own, which a timeout doesn't stop.
+    works_in_thread: bool = False
 
 
 def function(**traits):

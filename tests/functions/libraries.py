@@ -44,7 +44,7 @@ def joblib_loky(gate):
     return _run_parallel("loky", gate)
 
 
-@function(library="joblib")
+@function(library="joblib", works_in_thread=True)
 def joblib_threading(gate):
     return _run_parallel("threading", gate)
 

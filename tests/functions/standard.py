@@ -239,7 +239,7 @@ def os_system(gate):
 # --- Threads
 
 
-@function()
+@function(works_in_thread=True)
 def thread_executor(gate):
     with ThreadPoolExecutor(2) as executor:
         return list(executor.map(wait, [gate, gate], [1, 2]))
@@ -253,7 +253,7 @@ def thread_executor_with_program(gate):
         )
 
 
-@function()
+@function(works_in_thread=True)
 def thread_with_queue(gate):
     results = queue.Queue()
     threading.Thread(target=put, args=(gate, results)).start()
@@ -302,7 +302,7 @@ def asyncio_program(gate):
     return asyncio.run(main())
 
 
-@function()
+@function(works_in_thread=True)
 def asyncio_to_thread(gate):
     return asyncio.run(asyncio.to_thread(wait, gate))
 
@@ -332,7 +332,7 @@ def asyncio_signal_handler(gate):
     return asyncio.run(main())
 
 
-@function()
+@function(works_in_thread=True)
 def async_to_sync_queries(gate):
     return async_to_sync(_fetch_between_queries)(gate)
 
