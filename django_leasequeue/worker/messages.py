@@ -501,7 +501,9 @@ class PipeToSupervisor:
         self._sender.send({**message, "stack": stack, "log": log})
 
     def report_timed_task_ended(self, job: ClaimedJob) -> None:
-        self._sender.send({"do": "ended", "token": job.token.hex, "id": job.id})
+        self._sender.send(
+            {"do": "ended", "token": job.token.hex, "id": job.id, "at": clock.now()}
+        )
 
     def report_jobs_finished(
         self, token: UUID, ids: list[int], outcome_label: str

@@ -118,6 +118,17 @@ def test_job_is_released_if_its_pool_ends_with_another_run(worker_process, direc
     worker.kill()
 
 
+@pytest.mark.slow
+def test_timeout_counts_if_the_child_is_killed_before_storing_it(worker_process):
+    job, _ = tasks.time_out_without_storing.dispatch()
+    stuck, _ = tasks.hold_the_gil.dispatch()
+    worker = worker_process("--threads=2", settings=tasks.SETTINGS)
+    wait_for_status(stuck, "failed")
+    ended = Job.objects.filter(pk=job.pk).exclude(status="running", claims=1)
+    assert eventually(ended.first).status == "failed"
+    worker.kill()
+
+
 def test_fork_does_not_keep_the_pipes_of_another_job_open(worker_process):
     job, _ = tasks.pipe_through_program.dispatch()
     tasks.fork_during_popen.dispatch()

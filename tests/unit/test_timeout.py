@@ -596,7 +596,7 @@ class FakeReportPipe:
     """A fake pipe that delivers a child's reports to a real Supervisor."""
 
     def __init__(self):
-        self.lines, self.runs_with_timeout = [], {}
+        self.lines, self.runs_with_timeout, self.unstored_timeouts = [], {}, {}
         self.reports = PipeToSupervisor(self, None, drain=False)
         self.supervisor = Supervisor(worker_options(), DrainProgress())
         self.supervisor._wakeup_pipe.close()  # The supervisor never runs.

@@ -87,6 +87,8 @@ class ChildProcess:
         # timeout when the child ended.
         self.runs_with_timeout: dict[tuple[UUID, int], RunWithTimeout] = {}
         self.timed_out_runs: list[TimedOutRun] = []
+        # Runs that ended after their timeout. A kill may come before that is stored.
+        self.unstored_timeouts: dict[tuple[UUID, int], TimedOutRun] = {}
         # The report about the child's stalled threads, once check_for_stall() has found any.
         self.stall_report: StallReport | None = None
         self._process = self._spawn(number, options)

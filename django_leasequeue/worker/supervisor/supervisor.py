@@ -52,7 +52,7 @@ from django_leasequeue.worker.supervisor.child_pool import (
 )
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
-from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
@@ -410,6 +410,8 @@ class Supervisor:
         stalled_jobs = None if crash_reason else child.get_stalled_jobs()
         if crash_reason is None and not child.timed_out_runs:
             child.record_stuck_runs()
+        if child.timed_out_runs:
+            child.timed_out_runs += child.unstored_timeouts.values()
         if child.was_replaced:
             slot.retiring_children.remove(child)
             slot.tell_child_if_replaceable()
@@ -575,10 +577,19 @@ class Supervisor:
                 if earlier := child.runs_with_timeout.get(key):
                     child.runs_with_timeout[key] = earlier.with_overdue_report(message)
             case {"do": "ended", "token": token, "id": job_id}:
-                child.runs_with_timeout.pop((UUID(token), job_id), None)
+                key = UUID(token), job_id
+                ended = child.runs_with_timeout.pop(key, None)
+                # Earlier releases don't send the time.
+                if ended and (late := message.get("at", -inf) - ended.deadline) >= 0:
+                    child.unstored_timeouts[key] = TimedOutRun(
+                        replace(ended, database_sessions=()),
+                        ended.timeout + late,
+                        caused_process_kill=False,
+                    )
             case {"do": "finished", "token": token, "ids": ids, "word": outcome_label}:
                 for job_id in ids:
                     child.runs_with_timeout.pop((UUID(token), job_id), None)
+                    child.unstored_timeouts.pop((UUID(token), job_id), None)
                 child.has_finished_any_job = True
                 self._lease_table.remove_jobs(UUID(token), ids)
                 self._count_finished_jobs(slot, outcome_label, len(ids))

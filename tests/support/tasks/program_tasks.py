@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import ctypes
 import multiprocessing
 import os
 import subprocess
@@ -31,6 +32,7 @@ TIMEOUT_SECONDS = 2
 
 _shared_threads = ThreadPoolExecutor(1)
 _started = []
+_has_outcome = threading.Event()
 _is_in_popen, _is_forking, _has_forked = (threading.Event() for _ in range(3))
 
 
@@ -191,3 +193,20 @@ def use_shared_pool(context, directory):
 def fail_beside_shared_pool(directory):
     read_pid(directory, "may_fail")
     raise ValueError
+
+
+@task(timeout=TIMEOUT_SECONDS)
+def time_out_without_storing():
+    from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
+
+    OutcomeWriter.queue_outcome = lambda *_: _has_outcome.set()
+    while True:
+        time.sleep(0.01)
+
+
+@task(timeout=TIMEOUT_SECONDS)
+def hold_the_gil():
+    try:
+        _has_outcome.wait()
+    finally:
+        ctypes.PyDLL(None).sleep(300)
