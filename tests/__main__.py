@@ -255,7 +255,13 @@ class Session:
     def make_environments(self, extras):
         newest = max(self.interpreters, key=version_tuple)
         if self.options.matrix:
-            extras_of_newest = extras | {"deployment", "docs", "other-apps", "types"}
+            extras_of_newest = extras | {
+                "deployment",
+                "docs",
+                "other-apps",
+                "task-libraries",
+                "types",
+            }
         else:
             extras_of_newest = extras
 

@@ -28,7 +28,12 @@ def count_runs_per_file(parts):
 
 
 FILES = {str(file.relative_to(ROOT)) for file in ROOT.glob("tests/*/test_*.py")}
-SERVERLESS_DIRS = ("tests/unit/", "tests/browser/", "tests/released/")
+SERVERLESS_DIRS = (
+    "tests/unit/",
+    "tests/browser/",
+    "tests/released/",
+    "tests/functions/",
+)
 FULL_MATRIX_DATABASES = ["sqlite", *matrix.NEWEST_SERVERS, *matrix.OLDER_SERVERS]
 
 

@@ -57,6 +57,8 @@ PROJECT_TESTS = [
 # The examples of earlier releases, run against this package on SQLite.
 RELEASED_TESTS = "tests/released"
 RELEASED_PART = "released"
+# Common functions, run as scripts and as tasks. They use SQLite.
+FUNCTION_TESTS = "tests/functions"
 # These parts run only with --checks, because they are slow and queue changes rarely break them.
 CHECKS_ONLY_PARTS = {"browser", "projects", RELEASED_PART}
 # Smoke tests that check that the benchmarks still run.
@@ -68,6 +70,8 @@ SQL_TESTS = _test_paths(
     "claim",
     "concurrency",
     "rates",
+    "rivals",
+    "shares_key_order",
     "limits_statements",
     "inserts",
     "lanes",
@@ -154,6 +158,7 @@ DATABASE_SPECIFIC_TESTS = _test_paths(
     "idle_watch",
     "statement_cancel",
     "interruptible",
+    "leftover_state",
     "dumps",
 )
 # Tests that need a server, but only one: connection pools, sessions and their timeouts,
@@ -253,6 +258,7 @@ DJANGO_SPECIFIC_TESTS = _test_paths(
 PYTHON_SPECIFIC_TESTS = [
     *_test_paths("concurrency", "sqlite", "workers"),
     *_test_paths("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
+    *_test_paths("crash", "halts", "task_signals"),
 ]
 # Tests that check the package's own files and don't depend on Django, Python or the database.
 PACKAGE_FILE_TESTS = _test_paths(
@@ -376,6 +382,7 @@ MATRIX_ONLY_TESTS = {
 PARTS = [
     "kills",
     "stops",
+    "functions",
     "others",
     "statements",
     "races",
@@ -425,6 +432,7 @@ def default_parts(database, *, is_matrix=False):
                 CRASH_TESTS,
                 BROWSER_TESTS,
                 RELEASED_TESTS,
+                FUNCTION_TESTS,
                 ADMIN_TESTS,
                 MANUAL_TESTS,
                 MODEL_TESTS,
@@ -434,6 +442,7 @@ def default_parts(database, *, is_matrix=False):
                 "tests/unit",
             ),
             "commands": COMMAND_TESTS,
+            "functions": [FUNCTION_TESTS],
             "celery": [CELERY_TESTS],
             OLDER_CELERY_PART: CELERY_VERSION_TESTS,
             "admin": [ADMIN_TESTS],
@@ -481,8 +490,8 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
     """Return the parts of the full matrix for `database` and one Python version.
 
     The newest Python runs every file on SQLite and the newest servers. The exceptions
-    are tests/unit, tests/released and the browser tests, which use no server, and
-    PROCESS_TESTS.
+    are tests/unit, tests/released, tests/functions and the browser tests, which use no
+    server, and PROCESS_TESTS.
 
     The oldest Python runs SQL_TESTS on the newest servers. On SQLite it runs everything
     except the race and crash tests that depend on neither Django nor Python. The
@@ -500,6 +509,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             CRASH_TESTS,
             BROWSER_TESTS,
             RELEASED_TESTS,
+            FUNCTION_TESTS,
             MODEL_TESTS,
             PROGRAM_TESTS,
             CELERY_TESTS,
@@ -527,6 +537,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             CRASH_TESTS,
             BROWSER_TESTS,
             RELEASED_TESTS,
+            FUNCTION_TESTS,
             MODEL_TESTS,
             PROGRAM_TESTS,
             CELERY_TESTS,

@@ -9,8 +9,9 @@ from example_project import bootstrap
 from tests.support.runner import matrix
 
 SAMPLES = [1, 2, 3]
-# The path prefixes of the core: leases, dedup ids, races, upgrades and the built package.
+# The path prefixes of the core: leases, dedup ids, races, processes, upgrades and packaging.
 CORE_TESTS = (
+    matrix.FUNCTION_TESTS,
     matrix.RACE_TESTS,
     matrix.RELEASED_TESTS,
     "tests/unit",
