@@ -33,7 +33,9 @@ def track_project_connection(connection: Any) -> None:
 def pop_abandoned_connections() -> Iterator[Any]:
     """Yield the connections of ended threads, which a pool would never get back."""
     for connection, thread in _project_threads_by_connection.copy().items():
-        if _has_ended(thread) and _project_threads_by_connection.pop(connection, None):
+        if not _has_ended(thread):
+            continue
+        if _project_threads_by_connection.pop(connection, None) is not None:
             yield connection
 
 
