@@ -240,8 +240,10 @@ class ShareStatements:
             single = f"blocked IN ({Blocked.NO}, {Blocked.AWAITS_SLOT})"
             limited = Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE
             sources = [
-                # ORDER BY and LIMIT only make PostgreSQL choose the index.
-                f"""JSON_EACH_TEXT(%(keys)s::json) k, LATERAL (
+                # ORDER BY and LIMIT only make PostgreSQL choose the index and skip JIT
+                # compilation. The planner would otherwise expect 100 keys.
+                f"""(SELECT * FROM JSON_EACH_TEXT(%(keys)s::json) LIMIT {len(last_ids)}) k,
+                LATERAL (
                     SELECT * FROM {self._statements.table} WHERE {keyed} AND {single}
                         AND concurrency_key = k.key AND id < k.value::int8
                     ORDER BY blocked, id LIMIT k.value::int8) job WHERE TRUE"""
