@@ -184,7 +184,8 @@ RELEASES = [
                 '[block.run() for block in manual("coming_from.md").blocks()[:2]]; '
                 "JobFactory(pk=41,",
             ),
-            # Kinds of events and causes may be added.
+            # Kinds of warnings, events and causes may be added.
+            ("tests/manual/test_monitoring.py", "rows} == kinds", "rows} <= kinds"),
             (
                 TROUBLESHOOTING,
                 'sorted(documented_kinds("Events")) == kinds',
