@@ -7,6 +7,7 @@ from django_leasequeue.conf import clear_settings_caches, conf, get_global_setti
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
 from django_leasequeue.jobs import immediate
 from django_leasequeue.logs import current_job
+from django_leasequeue.schedules import firing
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.keywords import TaskKeywords
@@ -19,6 +20,7 @@ from django_leasequeue.workflows import resume_warnings
 __all__ = [
     "add_polling_task",
     "add_resume_warning",
+    "add_schedule_poller",
     "add_setting",
     "check_queue_name",
     "get_setting",
@@ -96,6 +98,15 @@ def add_polling_task(name: str) -> None:
     but leaves it pending and runs it again after other jobs.
     """
     immediate.polling_task_names.add(name)
+
+
+def add_schedule_poller(poll: Callable[[], float]) -> None:
+    """Call `poll` from the thread that fires schedules, in every worker process.
+
+    It must be quick, and return the maximum number of seconds until its next call. Each
+    call has its own copy of the context variables.
+    """
+    firing.pollers.append(poll)
 
 
 def add_resume_warning(message: str, select: Callable[[Any], Iterable[int]]) -> None:

@@ -8,7 +8,7 @@ together share a transaction.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -79,6 +79,8 @@ _VALID_JOB_OPTIONS = (
     "rate",
     "share",
 )
+# The functions of add_schedule_poller().
+pollers: list[Callable[[], float]] = []
 
 
 class ScheduledTick:

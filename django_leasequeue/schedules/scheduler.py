@@ -110,6 +110,7 @@ class Scheduler(BackgroundThread):
         super().__init__("leasequeue-ticker")
         self._database = database
         self._database_retry = DatabaseRetry("check schedules", database)
+        self._poller_retry = DatabaseRetry("poll periodic tasks", database)
         self._statement_timeout = StatementTimeout(database)
         self._started_at = clock.now()
         self._schedule_synchronizer = ScheduleSynchronizer(database)
@@ -164,6 +165,8 @@ class Scheduler(BackgroundThread):
             if until > now
         }
         pause = self._poll_schedules()
+        for poll in firing.pollers:
+            pause = min(pause or _IDLE_POLL_SECONDS, self._call_poller(poll))
         if now >= self._next_sync_at:
             return _MIN_POLL_SECONDS  # The sync has more steps to run.
         if pause is None or (pause >= _POLL_SECONDS and has_tick_receivers()):
@@ -172,6 +175,17 @@ class Scheduler(BackgroundThread):
         if pause is None:
             return random.uniform(0.8, 1) * _IDLE_POLL_SECONDS
         return pause
+
+    def _call_poller(self, poll: Callable[[], float]) -> float:
+        """Return the seconds to sleep. A poller's errors don't delay the schedules."""
+        with (
+            self._poller_retry,
+            use_own_connection(),
+            self._statement_timeout,
+            UserCodeBlock(),
+        ):
+            return max(_MIN_POLL_SECONDS, copy_context().run(poll))
+        return self._poller_retry.retry_delay or _POLL_SECONDS
 
     def _poll_schedules(self) -> float | None:
         """Create the due jobs. Return the seconds to sleep, or None if no schedule is active."""

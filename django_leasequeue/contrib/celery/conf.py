@@ -5,6 +5,7 @@ from functools import cache
 from typing import Any
 
 from celery import Celery
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
@@ -36,6 +37,7 @@ DEFAULTS = {
 def add_settings() -> None:
     """Add the bridge's keys to LEASEQUEUE, and change the defaults if it is configured."""
     add_setting("CELERY_APP", None, _clean_app_path)
+    add_setting("CELERY_DATABASE_SCHEDULER", False, _clean_database_scheduler)
     add_setting("CELERY_PRIORITY_ORDER", "redis", _clean_priority_order)
     add_setting("CELERY_SEND_IN_TRANSACTION", True, _clean_boolean)
     # The system checks report an invalid setting.
@@ -63,6 +65,12 @@ def _clean_priority_order(value: Any) -> str:
 def _clean_boolean(value: Any) -> bool:
     if not isinstance(value, bool):
         raise TypeError(f"Expected True or False, not {value!r}.")
+    return value
+
+
+def _clean_database_scheduler(value: Any) -> bool:
+    if _clean_boolean(value) and not apps.is_installed("django_celery_beat"):
+        raise ValueError("Add 'django_celery_beat' to INSTALLED_APPS.")
     return value
 
 

@@ -24,6 +24,8 @@ T = TypeVar("T")
 _MAX_THREADS = 4
 # How long an event loop waits for the thread of async_to_sync() to become free.
 _MAX_WAIT_FOR_THREAD_SECONDS = 5.0
+# Overrides CELERY_SEND_IN_TRANSACTION where the transaction is the bridge's own.
+must_send_in_transaction = contextvars.ContextVar("in_transaction", default=False)
 
 
 def get_jobs() -> JobQuerySet:

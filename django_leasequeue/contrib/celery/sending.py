@@ -20,6 +20,7 @@ from django_leasequeue.contrib.celery.database import (
     call_on_separate_connection,
     get_jobs,
     is_in_transaction,
+    must_send_in_transaction,
     record_send,
 )
 from django_leasequeue.contrib.celery.manual import take_manual_send
@@ -66,7 +67,11 @@ def send(message: TaskMessage, queue: str) -> None:
     if (manual := take_manual_send(message.name)) is not None:
         # Always use the caller's transaction, in which the admin records the dispatch.
         manual.dispatch = _dispatch(message, queue, manual.priority)
-    elif not is_in_transaction() or get_setting("CELERY_SEND_IN_TRANSACTION"):
+    elif (
+        not is_in_transaction()
+        or get_setting("CELERY_SEND_IN_TRANSACTION")
+        or must_send_in_transaction.get()
+    ):
         record_send(message)
         _dispatch(message, queue)
     elif connections[get_jobs().db].vendor == "sqlite":

@@ -11,9 +11,10 @@ from django.template import engines
 from django.urls import get_resolver
 
 from django_leasequeue.contrib.celery import beat, registration
+from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.extensions import get_setting, register_task
+from django_leasequeue.extensions import add_schedule_poller, get_setting, register_task
 
 
 def import_celery_tasks(app: Celery) -> None:
@@ -57,3 +58,5 @@ def register_celery_tasks() -> None:
 
 if get_setting("CELERY_APP") is not None:
     register_celery_tasks()
+    if get_setting("CELERY_DATABASE_SCHEDULER"):
+        add_schedule_poller(RowPoller(get_app()))

@@ -3,6 +3,7 @@
 - times.py decides when a schedule has ticks, and jobs.py which job a tick creates.
 - ticks.py completes that job at each tick, or declines the tick.
 - rows.py does for django-celery-beat's rows what this module does for the entries.
+- database_scheduler.py runs those rows without turning them into schedules.
 """
 
 import hashlib

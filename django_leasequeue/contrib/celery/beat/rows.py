@@ -1,4 +1,4 @@
-"""Import the rows of django-celery-beat's PeriodicTask model as schedules."""
+"""Read and update django-celery-beat's PeriodicTask rows, and import them as schedules."""
 
 import json
 from datetime import UTC, datetime
@@ -7,6 +7,8 @@ from typing import Any
 from celery import Celery
 from celery.beat import ScheduleEntry
 from django.apps import apps
+from django.conf import settings
+from django.db import router
 from django.db.models import QuerySet
 from django.utils import timezone
 from kombu.utils import json as kombu_json
@@ -23,8 +25,27 @@ PAUSED_BY = "importcelerybeat"
 
 def get_rows() -> Any:
     """Return a queryset of django-celery-beat's periodic tasks, ordered by name."""
-    rows = apps.get_model(APP_NAME, "PeriodicTask").objects.order_by("name")
-    return rows.select_related("interval", "crontab", "clocked")
+    model = apps.get_model(APP_NAME, "PeriodicTask")
+    rows = model.objects.using(router.db_for_write(model)).order_by("name")
+    return rows.select_related("interval", "crontab", "clocked", "solar")
+
+
+def get_imported_names(schedules: QuerySet[Schedule]) -> set[str]:
+    """Return the names of the schedules that were imported from rows."""
+    stored = schedules.only("name", "options")
+    return {item.name for item in stored if beat.get_source(item) == beat.IMPORTED}
+
+
+def record_runs(row: Any, count: int, last_run_at: datetime) -> None:
+    """Save a row as beat does after it has sent the task `count` times."""
+    row.last_run_at = (
+        last_run_at if settings.USE_TZ else timezone.make_naive(last_run_at, UTC)
+    )
+    row.total_run_count += count
+    if row.one_off and count:
+        row.enabled, row.total_run_count = False, 0
+    row.no_changes = True  # Otherwise every process would reload all rows.
+    row.save()
 
 
 def get_declared_names(app: Celery) -> set[str]:

@@ -5,10 +5,11 @@ from typing import Any
 from uuid import uuid4
 
 from celery import Celery, signals
+from django.db import transaction
 from django.dispatch import receiver
 
 from django_leasequeue.contrib.celery import beat
-from django_leasequeue.contrib.celery.beat import times
+from django_leasequeue.contrib.celery.beat import rows, times
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.messages import get_group_label
 from django_leasequeue.extensions import get_setting
@@ -23,12 +24,12 @@ def stop_beat(sender: Any, **kwargs: Any) -> None:
     conf = sender.app.conf
     if (
         get_setting("CELERY_APP") is not None
-        and conf.beat_schedule
+        and (conf.beat_schedule or get_setting("CELERY_DATABASE_SCHEDULER"))
         and str(conf.broker_write_url).startswith("leasequeue://")
     ):
         # Celery would only log an ordinary exception.
         raise SystemExit(
-            "`manage.py runjobs` sends the entries of beat_schedule. Don't run "
+            "`manage.py runjobs` sends the periodic tasks. Don't run "
             "`celery beat` too, or each task would run twice."
         )
 
@@ -49,6 +50,8 @@ def prepare_tick(schedule: Schedule, tick: Any, **kwargs: Any) -> None:
         _decline_unless_due(app, schedule, tick)
     elif schedule.kind == "cron" and deadline is not None and delay > deadline:
         tick.decline("It was missed by more than beat_cron_starting_deadline.")
+    if source != beat.IMPORTED and get_setting("CELERY_DATABASE_SCHEDULER"):
+        _update_row(schedule, tick)
     # Beat counts `expires` from when it sends the task, which is later after an outage.
     if "expires" in tick.options:
         tick.options["expires"] += delay
@@ -61,6 +64,19 @@ def prepare_tick(schedule: Schedule, tick: Any, **kwargs: Any) -> None:
         if seconds := tick.options.pop("expires", None):
             expires_at = tick.at + timedelta(seconds=seconds)
             message["headers"]["expires"] = expires_at.isoformat()
+
+
+def _update_row(schedule: Schedule, tick: Any) -> None:
+    """Count a tick in django-celery-beat's copy of the entry, or decline it if that is off."""
+    if tick.decline_reason is not None:
+        return
+    named = rows.get_rows().select_related(None).filter(name=schedule.name)
+    with transaction.atomic(using=named.db):
+        for row in named.select_for_update():
+            if row.enabled:
+                rows.record_runs(row, 1, tick.at)
+            else:
+                tick.decline("The task is disabled in django-celery-beat.")
 
 
 def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> None:

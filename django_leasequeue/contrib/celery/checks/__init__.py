@@ -65,7 +65,7 @@ def check_celery_beat_rows(
 def _has_valid_settings() -> bool:
     names = ["CELERY_APP", "CELERY_PRIORITY_ORDER", "CELERY_SEND_IN_TRANSACTION"]
     try:
-        for name in [*names, *conf.DEFAULTS]:
+        for name in [*names, "CELERY_DATABASE_SCHEDULER", *conf.DEFAULTS]:
             get_setting(name)
     except ImproperlyConfigured:
         return False  # The checks of LEASEQUEUE report this.

@@ -11,9 +11,14 @@ from django.db import DatabaseError, router
 from django_leasequeue.contrib.celery import beat
 from django_leasequeue.contrib.celery.beat import rows, times
 from django_leasequeue.exceptions import UnknownTask
+from django_leasequeue.extensions import get_setting
 from django_leasequeue.models import Job, Schedule
 
 _MAX_LISTED_ROWS = 10
+_ROWS_HINT = (
+    "Set LEASEQUEUE['CELERY_DATABASE_SCHEDULER'] to True. Or run 'manage.py "
+    f"importcelerybeat', and remove {rows.APP_NAME!r} from INSTALLED_APPS."
+)
 
 
 def check_entries(app: Celery) -> Iterator[CheckMessage]:
@@ -58,13 +63,14 @@ def _is_known_task(name: str) -> bool:
 
 def check_scheduler(app: Celery) -> Iterator[CheckMessage]:
     """Warn if beat's entries may be stored elsewhere than in `beat_schedule`."""
+    if get_setting("CELERY_DATABASE_SCHEDULER"):
+        return
     scheduler = app.conf.beat_scheduler
     # This scheduler is often chosen on beat's command line, so the app is the only sign.
     if apps.is_installed(rows.APP_NAME):
         yield Warning(
             "Workers don't read the periodic tasks of django-celery-beat.",
-            hint="Run 'manage.py importcelerybeat'. Then use Schedule.objects.put() and the "
-            f"admin instead, and remove {rows.APP_NAME!r} from INSTALLED_APPS.",
+            hint=_ROWS_HINT,
             id="leasequeue.W517",
         )
     elif scheduler and str(scheduler).replace(":", ".") not in (
@@ -80,13 +86,14 @@ def check_scheduler(app: Celery) -> Iterator[CheckMessage]:
 
 def check_rows(app: Celery, databases: Sequence[str]) -> Iterator[CheckMessage]:
     """Warn about enabled rows of django-celery-beat that have no schedule."""
+    if get_setting("CELERY_DATABASE_SCHEDULER"):
+        return
     alias = router.db_for_write(Schedule)
     if not apps.is_installed(rows.APP_NAME) or alias not in databases:
         return
     try:
         enabled_rows = list(rows.get_rows().filter(enabled=True))
-        stored = Schedule.objects.using(alias).only("name", "options")
-        known = {row.name for row in stored if beat.get_source(row) == beat.IMPORTED}
+        known = rows.get_imported_names(Schedule.objects.using(alias))
     except DatabaseError:
         return  # `migrate` runs this check before it creates the tables.
     known |= rows.get_declared_names(app)
@@ -101,6 +108,6 @@ def check_rows(app: Celery, databases: Sequence[str]) -> Iterator[CheckMessage]:
             "These periodic tasks of django-celery-beat were not imported, and never run: "
             + ", ".join(names[:_MAX_LISTED_ROWS])
             + (f" and {others} more." if others > 0 else "."),
-            hint="Run 'manage.py importcelerybeat'.",
+            hint=_ROWS_HINT,
             id="leasequeue.W518",
         )

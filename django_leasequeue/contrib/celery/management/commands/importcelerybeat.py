@@ -13,6 +13,7 @@ from django.db import connections, router, transaction
 from django_leasequeue.contrib.celery import beat, conf
 from django_leasequeue.contrib.celery.beat import rows
 from django_leasequeue.contrib.celery.registration import TASK_MODULE
+from django_leasequeue.extensions import get_setting
 from django_leasequeue.models import Schedule
 
 
@@ -40,6 +41,9 @@ class Command(BaseCommand):
             raise CommandError(
                 f"Add {rows.APP_NAME!r} to INSTALLED_APPS for the import."
             )
+        if get_setting("CELERY_DATABASE_SCHEDULER"):
+            self.stdout.write("Nothing was imported: CELERY_DATABASE_SCHEDULER is on.")
+            return
         alias = options["database"] or router.db_for_write(Schedule)
         self.schedules = Schedule.objects.using(alias)
         app = conf.get_app()
