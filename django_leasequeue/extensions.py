@@ -3,10 +3,16 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Unpack
 
+from django.db import connections
+
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
-from django_leasequeue.jobs import immediate
+from django_leasequeue.jobs import deferred_writes, immediate
 from django_leasequeue.logs import current_job
+from django_leasequeue.private_api.transactions import (
+    is_test_case_atomic_block,
+    will_commit_on_exit,
+)
 from django_leasequeue.schedules import firing
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
@@ -22,12 +28,14 @@ __all__ = [
     "add_resume_warning",
     "add_schedule_poller",
     "add_setting",
+    "call_after_commit",
     "check_queue_name",
     "get_setting",
     "is_storable_result",
     "register_task",
     "release_on_sigterm",
     "set_default",
+    "will_commit",
 ]
 
 
@@ -122,6 +130,21 @@ def release_on_sigterm(context: JobContext, error: Exception) -> None:
     """Raise JobSuspended to release the job, if SIGTERM has probably caused the error."""
     if (job := current_job.get()) is not None:
         sigterm.release_on_sigterm(job, context, error)
+
+
+def will_commit(using: str) -> bool:
+    """Return whether atomic() has a transaction open that isn't that of a TestCase."""
+    connection = connections[using]
+    is_test = is_test_case_atomic_block(connection, 0)
+    return will_commit_on_exit(connection) and not is_test
+
+
+def call_after_commit(function: Callable[[], object], using: str) -> None:
+    """Call the function after the commit, logging its errors, or now unless will_commit()."""
+    if will_commit(using):
+        deferred_writes.defer_call(function, using)
+    else:
+        function()
 
 
 def is_storable_result(value: Any) -> bool:

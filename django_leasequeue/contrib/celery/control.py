@@ -1,7 +1,10 @@
 """Carry out Celery's control commands, such as revoke, on the jobs' rows."""
 
 import signal
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from importlib import import_module
+from itertools import islice
 from typing import Any
 
 from celery import signals, states
@@ -10,12 +13,18 @@ from celery.backends.base import DisabledBackend
 from celery.platforms import signals as platform_signals
 from celery.utils.functional import maybe_list
 from celery.worker.state import REVOKE_EXPIRES
+from django.db import connections, transaction
 from kombu.exceptions import ContentDisallowed, DecodeError
 
+from django_leasequeue.contrib.celery import task_states
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
+    call_on_separate_connection,
+    call_outside_transactions,
     get_jobs,
+    is_caller_in_transaction,
+    log_errors,
     reconnect_if_lost,
 )
 from django_leasequeue.contrib.celery.messages import (
@@ -24,19 +33,20 @@ from django_leasequeue.contrib.celery.messages import (
     get_group_label,
     get_task_id,
 )
-from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
+from django_leasequeue.extensions import get_setting, will_commit
 from django_leasequeue.models import Job
 
 _UNFINISHED = ("pending", "running")
-# A job is busy while another transaction changes it, as when a worker claims it.
-_MAX_CANCEL_TRIES = 5
 
 
 @allow_async_callers
 def run_command(method: str, arguments: dict[str, Any]) -> None:
     """Carry out a command of `app.control`, or raise NotImplementedError."""
     if method == "revoke":
-        _revoke(maybe_list(arguments["task_id"]), _build_revocation(arguments))
+        ids = maybe_list(arguments["task_id"]) or ()
+        if task_ids := {str(id) for id in ids if id is not None}:
+            _revoke_by_ids(task_ids, _build_revocation(arguments))
     elif method == "revoke_by_stamped_headers":
         _revoke_by_stamps(arguments["headers"], _build_revocation(arguments))
     else:
@@ -73,34 +83,71 @@ def get_revocation(message: TaskMessage) -> dict[str, Any] | None:
     return next(iter(Record.objects.get_values(keys).values()), None)
 
 
-def _store_revocation(keys: Iterable[str], revocation: dict[str, Any]) -> None:
+def _needs_separate_connection() -> bool:
+    """Return whether a command has to survive a rollback of the open transaction."""
+    alias = get_jobs().db
+    return (
+        will_commit(alias)
+        and not get_setting("CELERY_SEND_IN_TRANSACTION")
+        and connections[alias].vendor != "sqlite"
+    )
+
+
+def _revoke(
+    keys: Iterable[str], find: Callable[[], Iterator[Job]], revocation: dict[str, Any]
+) -> None:
+    """Record a revocation and cancel its jobs. No transaction waits for a lock here."""
+    if _needs_separate_connection():
+        return call_on_separate_connection(partial(_revoke, keys, find, revocation))
+
+    def finish() -> None:
+        statuses = _UNFINISHED if revocation["terminate"] else ("pending",)
+        _cancel(find(), statuses, may_wait=True)
+        Record.objects.delete_expired()
+
     # The record stops retries, and tasks of a canvas that haven't been sent yet.
-    Record.objects.delete_expired()
-    Record.objects.put(dict.fromkeys(keys, revocation), REVOKE_EXPIRES)
+    Record.objects.put_on_commit(dict.fromkeys(keys, revocation), REVOKE_EXPIRES)
+    if is_caller_in_transaction():
+        _cancel(find(), ("pending",), may_wait=False)
+    return call_outside_transactions(finish)
 
 
-def _revoke(task_ids: list[str], revocation: dict[str, Any]) -> None:
-    _store_revocation(map(_get_id_key, task_ids), revocation)
-    backend = get_app().backend
-    for task_id in task_ids:
-        jobs = list(get_jobs().group(get_group_label(task_id)))
-        for job in jobs:
-            _cancel(job, revocation["terminate"])
-        if jobs or isinstance(backend, DisabledBackend):
-            continue
-        if backend.get_state(task_id) == states.PENDING:
-            backend.mark_as_revoked(task_id, "revoked")
+def _revoke_by_ids(task_ids: set[str], revocation: dict[str, Any]) -> None:
+    def find() -> Iterator[Job]:
+        labels = map(get_group_label, task_ids)
+        while batch := list(islice(labels, BATCH_SIZE)):
+            yield from get_jobs().filter(group__in=batch).order_by()
+
+    def mark_unsent() -> None:
+        backend = get_app().backend  # Each thread has its own.
+        if getattr(backend, "stores_states_on_jobs", False):
+            task_states.revoke_unsent(backend, task_ids)
+        elif not isinstance(backend, DisabledBackend):
+            with log_errors("Could not mark unsent tasks as revoked."):
+                for task_id in task_ids - task_states.find_jobs(task_ids).keys():
+                    if backend.get_state(task_id) == states.PENDING:
+                        backend.mark_as_revoked(task_id, "revoked")
+
+    _revoke(map(_get_id_key, task_ids), find, revocation)
+    if _needs_separate_connection():
+        call_on_separate_connection(partial(call_outside_transactions, mark_unsent))
+    elif getattr(get_app().backend, "stores_states_on_jobs", False):
+        mark_unsent()  # This takes no lock, and lets the transaction see the states.
+    else:
+        call_outside_transactions(mark_unsent)
 
 
 def _revoke_by_stamps(stamps: dict[str, Any], revocation: dict[str, Any]) -> None:
+    def find() -> Iterator[Job]:
+        # Stamps have no index, so this reads every unfinished job.
+        for job in get_jobs().filter(status__in=_UNFINISHED).iterator():
+            if "celery" in job.meta and keys.intersection(
+                _get_stamp_keys(_get_message(job).headers["stamps"])
+            ):
+                yield job
+
     keys = set(_get_stamp_keys(stamps))
-    _store_revocation(keys, revocation)
-    # Stamps have no index, so this reads every unfinished job.
-    for job in get_jobs().filter(status__in=_UNFINISHED).iterator():
-        if "celery" in job.meta and keys.intersection(
-            _get_stamp_keys(_get_message(job).headers["stamps"])
-        ):
-            _cancel(job, revocation["terminate"])
+    _revoke(keys, find, revocation)
 
 
 def _get_message(job: Job) -> TaskMessage:
@@ -114,24 +161,44 @@ def _get_message(job: Job) -> TaskMessage:
         return TaskMessage.from_job(get_app(), job.task, task_id, fields)
 
 
-def _cancel(job: Job, terminate: bool) -> None:
-    """Cancel the job if it is pending. With `terminate`, also have its run interrupted."""
-    if job.is_final:
-        return
-    statuses = _UNFINISHED if terminate else ("pending",)
-    for _ in range(_MAX_CANCEL_TRIES):
-        done = get_jobs().filter(pk=job.pk, status__in=statuses).cancel()
-        if done.cancelled:
-            announce_revoked(_get_message(job), job.queue)
-        if not done.busy:
-            return
+def _cancel(jobs: Iterator[Job], statuses: tuple[str, ...], *, may_wait: bool) -> None:
+    """Cancel the jobs that have these statuses. A running job is asked to stop."""
+    found = {job.pk: job for job in jobs if not job.is_final}
+    cancelled, remaining = set(), iter(sorted(found))
+    while batch := list(islice(remaining, BATCH_SIZE)):
+        rows = get_jobs().filter(pk__in=batch, status__in=statuses)
+        done = rows.cancel()
+        cancelled |= done.cancelled
+        if done.busy and may_wait:
+            # A worker is claiming these jobs, or a revoke that may be rolled back has them.
+            with transaction.atomic(using=rows.db):
+                busy = get_jobs().filter(pk__in=done.busy).order_by("pk")
+                list(busy.select_for_update().values_list("pk"))
+                cancelled |= rows.cancel().cancelled
+
+    def announce() -> None:
+        for pk in sorted(cancelled):
+            with log_errors("Could not report that job %s was revoked.", pk):
+                announce_revoked(
+                    _get_message(found[pk]), found[pk].queue, has_ended=True
+                )
+
+    if cancelled:
+        call_outside_transactions(announce)
 
 
 def announce_revoked(
-    message: TaskMessage, queue: str, *, terminated: bool = False
+    message: TaskMessage,
+    queue: str,
+    *,
+    terminated: bool = False,
+    has_ended: bool = False,
 ) -> None:
     """Report a revoked task to the result backend, and send task_revoked."""
     app = get_app()
+    if message.name not in app.tasks:
+        # A web process may not have imported the task and the signal's receivers.
+        import_module("django_leasequeue.contrib.celery.tasks")
     task = app.tasks.get(message.name)
     request = Context(
         {**message.headers, **message.canvas},
@@ -141,7 +208,13 @@ def announce_revoked(
     )
     backend = app.backend if task is None else task.backend
     reason = "terminated" if terminated else "revoked"
-    backend.mark_as_revoked(message.id, reason, request=request)
+    # The row of a cancelled job already implies the state.
+    is_stored = has_ended and getattr(backend, "stores_states_on_jobs", False)
+    must_store = app.conf.result_extended or not is_stored
+    with log_errors("Could not mark task %s as revoked.", message.id):
+        backend.mark_as_revoked(
+            message.id, reason, request=request, store_result=must_store
+        )
     signals.task_revoked.send(
         sender=task,
         request=request,
@@ -154,6 +227,8 @@ def announce_revoked(
 @allow_async_callers
 def purge(queue: str) -> int:
     """Cancel the pending jobs that Celery has sent to a queue, and return their number."""
+    if _needs_separate_connection():
+        return call_on_separate_connection(partial(purge, queue))
     jobs = get_jobs().filter(
         queue=queue, status="pending", group__startswith=get_group_label("")
     )

@@ -34,6 +34,7 @@ from django_leasequeue import Cancel, Discard, Retry, Snooze, clock
 from django_leasequeue.contrib.celery import chords, control, limits, task_states
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.database import get_jobs
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run, activate, get_current_run
@@ -210,13 +211,18 @@ def _run_request(run: Run, task: Any) -> Any:
 
 
 def _discard_if_revoked(run: Run, request: Request) -> None:
-    """Raise Cancel if the task has expired, or was revoked during an earlier run."""
+    """Raise Cancel if the task has expired, or revoke() could not cancel its job."""
     if request.expires and request.revoked():
         # Let the id be sent again, whichever process gets it.
         worker_state.revoked.discard(request.id)
         raise Cancel("It expired before it started.")
     _, claims = run.context.fence
-    if claims > 1 and control.get_revocation(run.message) is not None:
+    # A revoke misses the next task of a canvas while that task's job is uncommitted.
+    may_be_revoked = claims > 1 or run.message.headers["parent_id"]
+    if not may_be_revoked or control.get_revocation(run.message) is None:
+        return
+    # A manual retry starts a new round, and overrides the revoke that cancelled the job.
+    if claims > 1 or get_jobs().filter(pk=run.context.job_id, round=1).exists():
         control.announce_revoked(run.message, run.context.queue)
         raise Cancel("It was revoked.")
 

@@ -18,6 +18,7 @@ from django_leasequeue.contrib.celery.conf import get_app, to_job_priority
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
     call_on_separate_connection,
+    call_outside_transactions,
     get_jobs,
     is_in_transaction,
     must_send_in_transaction,
@@ -120,7 +121,7 @@ def _dispatch(
 ) -> Dispatch | None:
     """Store the message unless it is revoked. `priority` overrides the message's own."""
     if control.get_revocation(message) is not None:
-        control.announce_revoked(message, queue)
+        call_outside_transactions(partial(control.announce_revoked, message, queue))
         return None
     options = _get_dispatch_options(message)
     if priority is not None:

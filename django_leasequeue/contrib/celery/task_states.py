@@ -14,6 +14,7 @@ A state is a dict in the format of Celery's result backends, with the keys "stat
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Collection
+from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
@@ -164,6 +165,18 @@ def store_outside_run(backend: Any, task_id: str, state: State) -> None:
             return
     value = {"job": _get_version(job), "state": encode(backend, state)}
     Record.objects.put({_get_record_key(task_id): value}, backend.expires or None)
+
+
+def revoke_unsent(backend: Any, task_ids: Collection[str]) -> None:
+    """Store the state REVOKED for those PENDING tasks that have no job."""
+    found = get_states(backend, {*task_ids} - find_jobs(task_ids).keys())
+    pending = [id for id in found if found[id]["status"] == states.PENDING]
+    if keys := [*map(_get_record_key, pending)]:
+        job = Job(status="cancelled", finished_at=datetime.now(UTC))
+        value = {"job": None, "state": encode(backend, _get_state_of_job(backend, job))}
+        Record.objects.put_on_commit(
+            dict.fromkeys(keys, value), backend.expires or None
+        )
 
 
 def store_alias(task_id: str, job_id: int) -> None:

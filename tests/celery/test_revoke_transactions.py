@@ -1,0 +1,210 @@
+"""revoke() and purge() in the caller's transaction, in races, and with many ids."""
+
+import threading
+from contextlib import contextmanager
+from queue import SimpleQueue
+from unittest import mock
+from uuid import UUID, uuid4
+
+import pytest
+from celery import group, signals
+from django.db import connection, connections, transaction
+
+from django_leasequeue.contrib.celery import control, database
+from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.models import Job
+from tests.celery.helpers import get_job, get_statuses, run_all
+from tests.celery.shop.tasks import add, echo
+from tests.support.helpers import DEADLINE, run_together, together
+
+pytestmark = pytest.mark.django_db(transaction=True)
+on_servers = pytest.mark.skipif(
+    connection.vendor == "sqlite", reason="SQLite has one writer at a time."
+)
+
+
+@pytest.fixture(autouse=True)
+def join_threads(transactional_db):
+    """Return a function that waits for the bridge's threads, as the test's end does."""
+    pools, create = [], database.ThreadPoolExecutor
+
+    def record(*args, **kwargs):
+        pools.append(create(*args, **kwargs))
+        return pools[-1]
+
+    def join():
+        for pool in pools:
+            pool.shutdown()
+        database._get_thread_pool.cache_clear()
+
+    join()
+    with mock.patch.object(database, "ThreadPoolExecutor", record):
+        yield join
+    join()
+
+
+def send_in_transaction(settings, value):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "CELERY_SEND_IN_TRANSACTION": value}
+
+
+@contextmanager
+def rolled_back(using=None):
+    with transaction.atomic(using):
+        yield
+        transaction.set_rollback(True, using)
+
+
+def test_transaction_sees_its_revoke_and_receivers_follow_the_commit(app, receive):
+    calls = receive(signals.task_revoked, lambda **_: connection.in_atomic_block)
+    result = add.delay(1, 2)
+    with pytest.raises(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0)
+        app.control.revoke([result.id, "later"])
+        later = add.apply_async((1, 2), task_id="later")
+        assert (result.state, later.state, calls) == ("REVOKED", "REVOKED", [])
+    assert calls == [False, False]
+    add.apply_async((1, 2), task_id="later")
+    assert get_statuses() == ["cancelled"]
+
+
+def test_rollback_of_a_savepoint_undoes_a_revoke_without_announcing_it(app, receive):
+    calls, result = receive(signals.task_revoked), add.delay(1, 2)
+    with transaction.atomic():
+        with rolled_back():
+            app.control.revoke([result.id, "later"])
+        add.apply_async((1, 2), task_id="later")
+    assert (get_statuses(), calls, Record.objects.count()) == (["pending"] * 2, [], 0)
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@on_servers
+def test_receivers_stay_out_of_a_transaction_on_another_database(receive, join_threads):
+    calls = receive(
+        signals.task_revoked, lambda **_: connections["other"].in_atomic_block
+    )
+    with rolled_back("other"):
+        add.delay(1, 2).revoke()
+    join_threads()
+    assert (calls, get_statuses()) == ([False], ["cancelled"])
+
+
+def test_error_of_another_backend_is_logged(app, configure, receive, caplog):
+    configure(result_backend="cache+memory://")
+    calls, ids = receive(signals.task_revoked), [add.delay(1, 2).id for _ in "ab"]
+    with mock.patch.object(type(app.backend), "_store_result", side_effect=OSError):
+        app.control.revoke([*ids, "later"])
+    assert (len(calls), caplog.text.count("Could not mark")) == (2, 3)
+
+
+def test_none_is_ignored_and_uuids_are_ids(app):
+    app.control.revoke(None, terminate=True)
+    app.control.revoke([None])
+    assert not Record.objects.exists()
+    app.control.revoke(UUID(add.delay(1, 2).id))
+    app.control.revoke((None, UUID(add.delay(1, 2).id)))
+    assert get_statuses() == ["cancelled"] * 2
+
+
+@pytest.mark.parametrize("way", ["ids", "group", "stamps"])
+def test_queries_are_batched(app, receive, django_assert_max_num_queries, way):
+    calls, finished = receive(signals.task_revoked), add.delay(1, 2)
+    run_all()
+    tasks = group(add.s(1, 2) for _ in range(30))
+    tasks.stamp(batch="a")
+    sent, unknown = tasks.delay(), [str(uuid4()) for _ in range(30)]
+    with django_assert_max_num_queries(29):
+        if way == "ids":
+            app.control.revoke([finished.id, *unknown, *(each.id for each in sent)])
+            assert app.AsyncResult(unknown[0]).state == "REVOKED"
+        elif way == "group":
+            sent.revoke()
+        else:
+            app.control.revoke_by_stamped_headers({"batch": "a"})
+    assert get_statuses() == ["succeeded"] + ["cancelled"] * 30
+    assert (len(calls), finished.get(), sent[0].state) == (30, 3, "REVOKED")
+
+
+@on_servers
+def test_commands_outside_the_transaction_survive_a_rollback(
+    app, settings, receive, join_threads
+):
+    send_in_transaction(settings, False)
+    # The receiver needs a row that the caller has locked.
+    row = Record.objects.filter(pk=Record.objects.create(key="order", value=0).pk)
+    calls = receive(signals.task_revoked, lambda **_: row.update(value=1))
+    results = [add.delay(1, 2) for _ in range(7)]
+    with rolled_back():
+        row.update(value=2)
+        get_job(results[0]).cancel()
+        for result in results[:-1]:
+            result.revoke()
+        app.control.revoke(["later", "never"])
+        add.apply_async((1, 2), task_id="later")
+        assert (results[1].state, app.control.purge()) == ("REVOKED", 1)
+    join_threads()
+    assert (get_statuses(), calls) == (["cancelled"] * 7, [1] * 7)
+    assert app.AsyncResult("never").state == "REVOKED"
+
+
+@on_servers
+@pytest.mark.parametrize("in_transaction", [True, False])
+def test_revokes_in_opposite_order_do_not_deadlock(
+    app, settings, receive, join_threads, in_transaction
+):
+    send_in_transaction(settings, in_transaction)
+    calls, barrier = receive(signals.task_revoked), threading.Barrier(2)
+    ids = [[add.delay(1, 2).id, unsent] for unsent in "ab"]
+
+    def revoke(number):
+        with transaction.atomic():
+            app.control.revoke(ids[number])
+            barrier.wait(DEADLINE)
+            app.control.revoke(ids[1 - number])
+
+    together(2, revoke)
+    join_threads()
+    assert (get_statuses(), len(calls)) == (["cancelled"] * 2, 2)
+
+
+@on_servers
+def test_revoke_outlasts_another_that_is_rolled_back():
+    result, locked, waiting = add.delay(1, 2), SimpleQueue(), SimpleQueue()
+
+    def hold():
+        with rolled_back():
+            result.revoke()
+            locked.put(True)
+            waiting.get(timeout=DEADLINE)
+
+    def notice(execute, sql, *args):
+        if sql.endswith("FOR UPDATE"):
+            waiting.put(True)
+        return execute(sql, *args)
+
+    def revoke():
+        locked.get(timeout=DEADLINE)
+        with connection.execute_wrapper(notice), transaction.atomic():
+            result.revoke()
+
+    run_together([hold, revoke])
+    assert get_statuses() == ["cancelled"]
+
+
+def test_revoke_that_races_with_the_send_of_the_next_task_is_not_lost(app):
+    last, get_revocation = (add.s(1, 2) | echo.s()).delay(), control.get_revocation
+
+    def revoke_after_the_check(message):
+        revocation = get_revocation(message)
+        if message.id == last.id and Job.objects.count() == 1:
+            Record.objects.put({f"revoked:{last.id}": {"terminate": False}}, 60)
+        return revocation
+
+    with mock.patch.object(control, "get_revocation", revoke_after_the_check):
+        assert (run_all(), last.state) == (["succeeded", "cancelled"], "REVOKED")
+
+
+def test_manual_retry_runs_a_revoked_task_of_a_canvas():
+    result = add.apply_async((1, 2), parent_id="earlier")
+    result.revoke()
+    get_job(result).retry()
+    assert run_all() == ["succeeded"]
