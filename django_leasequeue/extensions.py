@@ -3,12 +3,17 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Unpack
 
+from django.apps import apps
 from django.db import connections
+from django.db.models import QuerySet
 
+from django_leasequeue import routing
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
-from django_leasequeue.jobs import deferred_writes, immediate
+from django_leasequeue.hooks import BeforeOutcome
+from django_leasequeue.jobs import deferred_writes, dispatch, immediate
 from django_leasequeue.logs import current_job
+from django_leasequeue.managers import Dispatch
 from django_leasequeue.private_api.transactions import (
     is_test_case_atomic_block,
     will_commit_on_exit,
@@ -16,11 +21,13 @@ from django_leasequeue.private_api.transactions import (
 from django_leasequeue.schedules import firing
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
+from django_leasequeue.tasks.job_spec import JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.validation import check_queue_name
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import sigterm
+from django_leasequeue.worker.run.outage_retry import retry_during_outage
 from django_leasequeue.workflows import resume_warnings
 
 __all__ = [
@@ -30,10 +37,14 @@ __all__ = [
     "add_setting",
     "call_after_commit",
     "check_queue_name",
+    "dispatch_prepared",
+    "expect_failure",
     "get_setting",
     "is_storable_result",
+    "prepare_dispatch",
     "register_task",
     "release_on_sigterm",
+    "retry_during_outage",
     "set_default",
     "will_commit",
 ]
@@ -80,6 +91,7 @@ def register_task(
     *,
     module: str,
     sender: TaskSender | None = None,
+    before_outcome: BeforeOutcome | None = None,
     **options: Unpack[TaskKeywords],
 ) -> Task[..., Any]:
     """Register a task that is created at run time, and return it.
@@ -90,13 +102,37 @@ def register_task(
 
     `sender` replaces the plain dispatch when a user starts the task by hand. See
     TaskSender for its interface.
+
+    `before_outcome(context, failure)` follows each run of a sync task without `atomic`.
+    It may return a function whose writes commit with the outcome. See docs/api.md.
     """
-    keywords: dict[str, Any] = {**options}
+    keywords: dict[str, Any] = {**options, "before_outcome": before_outcome}
     task_options = TaskOptions(
         func=function, module=module, sender=sender, takes_context=True, **keywords
     )
     registry.register(task_options)
     return ContextTask(task_options)
+
+
+def prepare_dispatch(spec: JobSpec, using: str) -> PreparedJob:
+    """Validate a job without dependencies for dispatch_prepared(). This makes no query."""
+    prepared = prepare_job(spec)
+    routing.check_queue_database([prepared.values["queue"]], using)
+    return prepared
+
+
+def dispatch_prepared(jobs: list[PreparedJob], using: str) -> list[Dispatch]:
+    """Store the jobs from prepare_dispatch(), as dispatch_many() does."""
+    rows = QuerySet(apps.get_model("leasequeue", "Job"), using=using)
+    results = dispatch.dispatch_many(rows, jobs)
+    immediate.run_if_immediate(results, using)
+    return [*map(Dispatch._make, results)]
+
+
+def expect_failure() -> None:
+    """Log the failure of the running job at INFO instead of ERROR."""
+    if (job := current_job.get()) is not None:
+        job.is_failure_expected = True
 
 
 def add_polling_task(name: str) -> None:

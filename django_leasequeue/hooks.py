@@ -46,6 +46,9 @@ class EndedRun:
     retry_in: timedelta | None = None
 
 
+BeforeOutcome = Callable[[Any, EndedRun | None], Callable[[], object] | None]
+
+
 def check_callback(label: str, callback: Any) -> None:
     """Raise TypeError if the value isn't a valid callback. `label` names the option."""
     if callback is None:

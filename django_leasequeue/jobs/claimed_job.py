@@ -74,6 +74,8 @@ class ClaimedJob:
     # the DELETE is lost and the write is retried, this shows that the row is missing
     # because this worker deleted it.
     status_before_delete: Status | None = None
+    # Whether a failure of this run is logged at INFO.
+    is_failure_expected: bool = False
     group: str | None = None
     priority: int = 0
     has_share: bool = False

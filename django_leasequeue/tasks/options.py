@@ -35,7 +35,12 @@ from django_leasequeue.concurrency import (
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import parse_retention as read_retention
 from django_leasequeue.dedup import Dedup, as_dedup
-from django_leasequeue.hooks import CALLBACK_OPTIONS, Callback, check_callback
+from django_leasequeue.hooks import (
+    CALLBACK_OPTIONS,
+    BeforeOutcome,
+    Callback,
+    check_callback,
+)
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.shares import Share, ShareOption, as_share
 from django_leasequeue.tasks.annotations import TaskAnnotations
@@ -196,6 +201,10 @@ class TaskOptions:
     )
     # Sends a task of another framework when a user starts it by hand.
     sender: TaskSender | None = field(default=None, repr=False, compare=False)
+    # See extensions.register_task().
+    before_outcome: BeforeOutcome | None = field(
+        default=None, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         for option in ("retry_on", "discard_on", "aliases"):

@@ -53,6 +53,7 @@ from django_leasequeue.validation import check_boolean
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import run_callbacks
+from django_leasequeue.worker.run.outcome_writes import store_with_writes
 
 # The worker name that is stored on the jobs that a test runs.
 WORKER_NAME = "test"
@@ -299,6 +300,9 @@ class InlineWorker:
             )
             return CRASHED
         job.record_run_duration()
+        if run.task is not None and run.task.before_outcome is not None:
+            with repair_broken_transactions():
+                outcome, settled = store_with_writes(run, outcome, self._using)
         if settled is None:
             settled = self._jobs.settle([(job, outcome)])[0]
         return callbacks.record_run_end(run, outcome, settled)

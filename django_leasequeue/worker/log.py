@@ -279,6 +279,8 @@ def log_outcome(
     one if the job was cancelled instead.
     """
     level = _OUTCOME_LOG_LEVELS.get(type(outcome), logging.INFO)
+    if job.is_failure_expected:
+        level = logging.INFO
     if not logger.isEnabledFor(level):
         return
     label, details = get_outcome_label(outcome), ""

@@ -174,8 +174,7 @@ def test_chord_outlasts_the_jobs_of_its_first_tasks():
     run_jobs()
     assert Job.objects.filter(task=add.name, status="succeeded").remove().removed
     assert finish(result) == 5
-    # Only the record that prevents a second body remains.
-    assert Record.objects.count() == 1
+    assert not Record.objects.exists()
 
 
 def test_copy_of_a_state_does_not_count_while_the_job_is_unfinished(app):
@@ -194,8 +193,7 @@ def test_crash_after_sending_the_body_does_not_send_it_again():
     result = chord([add.s(1, 1)], total.s()).apply_async(interval=5)
     with simulate_crash(task=UNLOCK, after="run"):
         assert finish(result) == 2
-    error = Job.objects.get(task=UNLOCK).errors[-1]
-    assert "may have sent the chord's body" in error["message"]
+    assert Job.objects.get(task=UNLOCK).status == "succeeded"
     assert count_jobs(total) == 1
 
 

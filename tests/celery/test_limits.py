@@ -2,6 +2,7 @@
 
 import time
 from contextlib import suppress
+from traceback import format_stack
 from types import SimpleNamespace
 
 import pytest
@@ -101,16 +102,17 @@ def test_hard_limit_stops_a_task_that_catches_exceptions(
 def test_job_timeout_does_not_apply_to_the_handlers_of_a_hard_limit(
     celery_task, work_for, receive
 ):
-    """The timeout follows within a second, so the handlers must wait for the job's end."""
-    statuses = receive(signals.task_failure, lambda **kwargs: get_job(result).status)
+    """The timeout follows within a second, so the handlers must run outside it."""
+    stacks = receive(signals.task_prerun, lambda **_: "".join(format_stack()))
+    later = receive(signals.task_failure, lambda **_: "".join(format_stack()))
 
     @celery_task(time_limit=900)
     def export():
         work_for(900)
 
-    result = export.delay()
+    export.delay()
     run_all()
-    assert statuses == ["failed"]
+    assert ["call_with_timeout" in stack for stack in stacks + later] == [True, False]
 
 
 def test_hard_limit_of_a_call_extends_that_of_the_task(celery_task):

@@ -7,6 +7,7 @@ from celery import states
 
 from django_leasequeue.contrib.celery import task_states
 from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.contrib.celery.runs import with_outcome
 from django_leasequeue.contrib.celery.task_states import State
 
 FIRST_POLL_SECONDS = 0.1
@@ -26,7 +27,9 @@ def store_state(backend: Any, task_id: str, status: str, result: Any) -> None:
     """Keep a copy of a task's final state, since a chord may outlast `result_expires`."""
     state = {"status": status, "result": backend.encode_result(result, status)}
     value = task_states.encode(backend, state)
-    Record.objects.put({_get_state_key(task_id): value}, MAX_CHORD_SECONDS)
+    with_outcome(Record.objects.put)(
+        {_get_state_key(task_id): value}, MAX_CHORD_SECONDS
+    )
 
 
 def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
@@ -40,7 +43,7 @@ def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
     copies = {
         pending[key]: value for key, value in Record.objects.get_values(pending).items()
     }
-    # A run stores its copy before its outcome, which may still be refused.
+    # A job that is retried by hand is pending again, and its copy is outdated.
     for task_id in copies.keys() - task_states.find_jobs(copies).keys():
         found[task_id] |= task_states.decode(backend, copies[task_id])
     return found

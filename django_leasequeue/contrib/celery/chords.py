@@ -6,6 +6,7 @@ task that crashed or was cancelled.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from celery import states
@@ -15,8 +16,7 @@ from django_leasequeue.contrib.celery import chord_parts
 from django_leasequeue.contrib.celery.backend import uses_job_backend
 from django_leasequeue.contrib.celery.messages import UNLOCK_TASK_NAME
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import Run
-from django_leasequeue.exceptions import WorkersLost
+from django_leasequeue.contrib.celery.runs import Run, Sends
 from django_leasequeue.extensions import add_polling_task
 
 # The delay between polls stops doubling after this many, if it hasn't reached its limit.
@@ -37,19 +37,13 @@ def wait_for_header(run: Run, task: Any) -> None:
     The task itself would read the states one by one, and record a retry for each poll.
     """
     context, kwargs = run.context, run.message.kwargs
-    unlocked_key = f"chord-unlocked:{context.idempotency_key}"
-    if context.redelivered and Record.objects.get_value(unlocked_key):
-        raise WorkersLost(
-            "An earlier run of this job was interrupted, and may have sent the chord's "
-            "body. Retry this job if the body is missing."
-        )
+    run.sends = Sends.HELD
     header = _add_later_members(run, task.backend, kwargs["result"])
     if header is not None:
         kwargs["result"] = header
         _set_parent_of_body(run)
         Record.objects.delete_expired()
-        Record.objects.put({unlocked_key: True}, chord_parts.MAX_CHORD_SECONDS)
-        chord_parts.discard(run.known_states)
+        run.held.append(partial(chord_parts.discard, [*run.known_states]))
     # With max_retries, Celery's task counts the polls, and fails the chord after the last.
     elif kwargs.get("max_retries") is None:
         _, claims = context.fence

@@ -78,9 +78,18 @@ def _get_stamp_keys(stamps: dict[str, Any]) -> Iterator[str]:
 @reconnect_if_lost
 def get_revocation(message: TaskMessage) -> dict[str, Any] | None:
     """Return the options with which the message was revoked, or None if it wasn't."""
+    return next(iter(Record.objects.get_values(_get_keys(message)).values()), None)
+
+
+def get_revoked_ids(messages: list[TaskMessage]) -> set[str]:
+    """Return the ids of those messages that were revoked."""
+    found = Record.objects.get_values(key for one in messages for key in _get_keys(one))
+    return {one.id for one in messages if found.keys() & _get_keys(one)}
+
+
+def _get_keys(message: TaskMessage) -> list[str]:
     stamps = message.headers.get("stamps") or {}
-    keys = [_get_id_key(message.id), *_get_stamp_keys(stamps)]
-    return next(iter(Record.objects.get_values(keys).values()), None)
+    return [_get_id_key(message.id), *_get_stamp_keys(stamps)]
 
 
 def _needs_separate_connection() -> bool:

@@ -72,7 +72,7 @@ def register(name: str, schedules: Sequence[Any] = ()) -> Task[..., Any]:
         # Celery decides about retries, so neither an exception nor a timeout causes one.
         discard_on=BaseException,
         on_timeout="fail",
-        on_failure=running.announce_lost_run,
+        before_outcome=running.finish_run,
         **options,
     )
     _tasks_by_name[name] = celery_task, task

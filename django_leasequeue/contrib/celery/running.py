@@ -10,16 +10,16 @@ from datetime import UTC, datetime
 from functools import cache, partial, wraps
 from inspect import iscoroutinefunction
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from billiard.einfo import ExceptionInfo
 from celery import VERSION as CELERY_VERSION
 from celery import Celery, signals, states
 from celery.app import trace
 from celery.app.task import Context
+from celery.backends.base import DisabledBackend
 from celery.exceptions import (
     Ignore,
-    NotRegistered,
     Reject,
     TimeLimitExceeded,
     WorkerLostError,
@@ -31,28 +31,44 @@ from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze, clock
-from django_leasequeue.contrib.celery import chords, control, limits, task_states
+from django_leasequeue.contrib.celery import (
+    chords,
+    control,
+    ending,
+    limits,
+    task_states,
+)
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.database import get_jobs
+from django_leasequeue.contrib.celery.database import get_jobs, log_errors
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import Run, activate, get_current_run
+from django_leasequeue.contrib.celery.runs import (
+    Run,
+    Sends,
+    activate,
+    get_current_run,
+    with_outcome,
+)
 from django_leasequeue.exceptions import (
     JobRunAborted,
     JobSuspended,
+    TransactionLeftOpen,
     UnknownTask,
     WorkersLost,
 )
-from django_leasequeue.extensions import is_storable_result, release_on_sigterm
+from django_leasequeue.extensions import (
+    expect_failure,
+    is_storable_result,
+    release_on_sigterm,
+    retry_during_outage,
+)
 from django_leasequeue.hooks import EndedRun
 from django_leasequeue.worker.context import JobContext
 
 _HOSTNAME = default_nodename(None)
-# The on_failure callback normally reports a job's timeout to Celery. For a run that ended
-# in this process near its timeout, this holds the function to call instead, by job id.
-# None means that Celery has already handled the outcome.
-_announcements: dict[int, Callable[[], None] | None] = {}
+# The runs that finish_run() has yet to receive.
+_runs: dict[JobContext, Run] = {}
 # How long to remember that a task was requeued.
 _REQUEUE_SECONDS = 24 * 3600
 
@@ -72,7 +88,6 @@ def run_job(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
         )
-    _announcements.pop(context.job_id, None)
     default_id = str(UUID(context.idempotency_key))
     fields = JobFields(args, kwargs, context.meta)
     message = TaskMessage.from_job(app, name, default_id, fields)
@@ -80,7 +95,8 @@ def run_job(
     if message.id == default_id:
         # Celery didn't send this job, so no group leads from the id to the job.
         task_states.store_alias(message.id, context.job_id)
-    run = Run(context, message, fields.get_fingerprint())
+    run = _runs[context] = Run(context, message, fields.get_fingerprint())
+    ending.adapt_backend(task.backend)
     if chords.is_unlock_task(task):
         chords.wait_for_header(run, task)
     with activate(run):
@@ -134,8 +150,11 @@ def _get_tracer(app: Celery, task: Any) -> Any:
     # A base class may test for `async def`, which the wrapper would hide.
     if task.acks_late and not iscoroutinefunction(task.run):
         _release_on_sigterm(task)
+    ending.watch_body(task)
     # Look the function up now, because error trackers such as Sentry replace it.
-    return trace.build_tracer(task.name, task, app.loader, _HOSTNAME, app=app)
+    return trace.build_tracer(
+        task.name, task, app.loader, _HOSTNAME, app=app, Info=ending.TraceInfo
+    )
 
 
 def _release_on_sigterm(task: Any) -> None:
@@ -158,7 +177,15 @@ def _run_request(run: Run, task: Any) -> Any:
     """Run the task as Celery's prefork pool does, and return its return value."""
     context = run.context
     request = _build_request(task, run.message, context.queue, run)
-    _discard_if_revoked(run, request)
+    sends, run.sends = run.sends, Sends.HELD
+    retry_during_outage(context, partial(_discard_if_revoked, run, request))
+    if (
+        context.redelivered
+        and task.app.conf.worker_deduplicate_successful_tasks
+        and _continue_after_stored_success(request)
+    ):
+        return None
+    run.sends = sends
     signals.task_received.send(sender=None, request=request)
     request.on_accepted(os.getpid(), clock.now())
     tracer = _get_tracer(get_app(), task)
@@ -175,28 +202,26 @@ def _run_request(run: Run, task: Any) -> Any:
         _end_at_hard_limit(run, request, hard_limit)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
+        run.sends, run.held = Sends.HELD, []
         control.announce_revoked(run.message, context.queue, terminated=True)
         raise Cancel("It was revoked with terminate=True.") from None
     except (SystemExit, KeyboardInterrupt) as error:
         raise WorkersLost(f"The task raised {error!r}.") from error
     except Reject:
         # A handler such as on_success() has raised this, after the task's body.
+        run.end_body()
+        run.is_reported = True
         error_info = ExceptionInfo()
         request.on_failure(error_info, return_ok=True)
         _raise_if_requeued(run)
         raise
     finally:
         worker_state.task_ready(request)
-    if context.deadline is not None and clock.now() >= context.deadline:
-        _announcements[context.job_id] = None
+    run.is_reported = True
     if info is None:
         request.on_success((0, text, seconds))
     else:
         request.on_failure(value, return_ok=True)
-    if (run.deferred_sends or run.retry) and context.lease_lost:
-        context.check()
-    for send in run.deferred_sends:
-        send()
     if run.retry is not None:
         send_retry, due_at = run.retry
         if info is not None and info.state == states.RETRY:
@@ -232,7 +257,9 @@ def _get_requeue_key(context: JobContext) -> str:
 
 
 def _record_redelivery(context: JobContext) -> None:
-    Record.objects.put({_get_requeue_key(context): True}, _REQUEUE_SECONDS)
+    with_outcome(Record.objects.put)(
+        {_get_requeue_key(context): True}, _REQUEUE_SECONDS
+    )
 
 
 def _forget_redelivery(context: JobContext) -> None:
@@ -260,13 +287,15 @@ def _end_without_success(run: Run, task: Any, state: str, error: BaseException) 
     if state == states.IGNORED:
         return
     if state == states.RETRY:
-        if not run.deferred_sends:
+        if not run.held_by_body:
             raise Cancel("It raised Celery's Retry, but sent no retry.")
         if retrying := task_states.get_state_of_run(task.backend, run):
             task_states.store_outside_run(task.backend, run.message.id, retrying)
         raise Cancel("Its retry is another job of the same group.")
     if run.context.lease_lost:
         run.context.check()
+    if isinstance(error, task.throws):
+        expect_failure()
     # Celery has already reported the failure, but a worker would run the job again for
     # these exceptions, or cancel it.
     if isinstance(error, Retry | Snooze | Cancel) or (
@@ -276,55 +305,109 @@ def _end_without_success(run: Run, task: Any, state: str, error: BaseException) 
     raise error
 
 
-def announce_lost_run(ended: EndedRun) -> None:
-    """Report a crash or a kill to Celery, which calls errbacks and fails the canvas.
+def finish_run(
+    context: JobContext, failure: EndedRun | None
+) -> Callable[[], None] | None:
+    """Return the writes for a job's outcome. This is each counterpart's before_outcome."""
+    from django_leasequeue.contrib.celery import sending
 
-    This is each counterpart's on_failure callback. The tracer reports other failures.
-    """
-    if ended.job_id in _announcements:
-        if announce := _announcements.pop(ended.job_id):
-            announce()
-        return
-    app = get_app()
-    error = task_states.get_celery_exception(ended.error or {})
-    task = app.tasks.get(ended.task)
-    if task is None or error is None or isinstance(error, NotRegistered):
-        return
+    run = _runs.pop(context, None)
+    if failure is not None and (
+        run is None
+        or not run.is_reported
+        or (failure.error or {})["exception_class"].endswith(
+            TransactionLeftOpen.__name__
+        )
+    ):
+        run = _report_failure(context, failure, run and run.timed_out_request)
+    return partial(sending.store_held, run, run.held) if run and run.held else None
+
+
+def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run | None:
+    """Have Celery call the errbacks for a failure that its tracer hasn't seen."""
+    app, entry = get_app(), ended.error or {}
+    if (task := app.tasks.get(ended.task)) is None:
+        return None
     fields = JobFields(ended.args or [], ended.kwargs or {}, ended.meta or {})
-    message = TaskMessage.from_job(app, ended.task, str(uuid4()), fields)
-    message.headers["retries"] += ended.attempt - 1
-    request = _build_request(task, message, ended.queue)
-    if not isinstance(error, WorkerLostError):
-        _announce_hard_limit(request, request.time_limits[0] or task.time_limit)
-        return
-    if not (task.acks_late and task.reject_on_worker_lost):
-        request.on_failure(_get_exception_info(error))
-        return
-    # Celery would requeue the task forever, but its job has used up MAX_RECOVERIES.
-    task.backend.mark_as_failure(
-        request.id,
-        error,
-        request=Context(request.request_dict),
-        store_result=request.store_errors,
+    message = TaskMessage.from_job(
+        app, ended.task, str(UUID(context.idempotency_key)), fields
     )
-    _send_task_failure(request, error)
+    message.headers["retries"] += ended.attempt - 1
+    request = timed_out or _build_request(task, message, ended.queue)
+    error = task.backend.exception_to_python(task_states.to_result(task.backend, entry))
+    ending.adapt_backend(task.backend)
+    # Without a fingerprint, a retry becomes a new job.
+    run = Run(context, message, "", sends=Sends.HELD)
+    with activate(run), log_errors("Could not report that task %s failed.", message.id):
+        is_lost = isinstance(error, WorkerLostError)
+        if (
+            is_lost or isinstance(error, TimeLimitExceeded)
+        ) and _continue_after_stored_success(request):
+            return run
+        if chords.is_unlock_task(task):
+            try:
+                raise error  # Celery reads the traceback of the current exception.
+            except Exception:
+                task.backend.chord_error_from_stack(
+                    app.signature(message.args[1]), error
+                )
+        elif isinstance(error, TimeLimitExceeded):
+            _announce_hard_limit(
+                request,
+                request.time_limits[0] or task.time_limit or app.conf.task_time_limit,
+            )
+        elif is_lost and not (task.acks_late and task.reject_on_worker_lost):
+            request.on_failure(_get_exception_info(error))
+        else:
+            # on_failure() might requeue the task, but its job won't run again.
+            task.backend.mark_as_failure(
+                request.id,
+                error,
+                request=Context(request.request_dict),
+                store_result=request.store_errors,
+            )
+            _send_task_failure(request, error)
+        task_states.report_end_of_run(run, task, "failed")
+    return run
+
+
+def _continue_after_stored_success(request: Request) -> bool:
+    """Continue the canvas if another backend has a result from an interrupted run.
+
+    Celery would assume that the run has sent the next tasks, but it only held them.
+    """
+    backend, app, task = (
+        request.task.backend,
+        request.app,
+        Context(request.request_dict),
+    )
+    if isinstance(backend, JobBackend | DisabledBackend):
+        return False
+    state = backend.get_task_meta(request.id, cache=False)
+    if state["status"] != states.SUCCESS:
+        return False
+    args, ids = (state["result"],), {"parent_id": task.id, "root_id": task.root_id}
+    for callback in task.callbacks or ():
+        app.signature(callback).apply_async(args, **ids)
+    if task.chain:
+        app.signature(task.chain[-1]).apply_async(args, chain=task.chain[:-1], **ids)
+    if task.chord and ending.counts_chords_with_outcome(backend):
+        backend.on_chord_part_return(task, states.SUCCESS, *args)
+    return True
 
 
 def _end_at_hard_limit(run: Run, request: Request, hard_limit: float | None) -> None:
     """Requeue a task that has reached its hard limit, or prepare to report its failure."""
-    task, job_id = request.task, run.context.job_id
+    task = request.task
+    run.sends, run.held = Sends.HELD, []
     if task.acks_late and not getattr(
         task, "acks_on_timeout", task.acks_on_failure_or_timeout
     ):
-        _announcements[job_id] = None
+        run.is_reported = run.is_requeued = True
         request.on_timeout(False, hard_limit)
-        run.is_requeued = True
         _raise_if_requeued(run)
-    # The job's timeout would interrupt slow handlers and errbacks here, but not in a callback.
-    _announcements[job_id] = partial(_announce_hard_limit, request, hard_limit)
-    if request.store_errors and isinstance(task.backend, JobBackend):
-        error = TimeLimitExceeded(hard_limit)
-        task.backend.store_result(request.id, error, states.FAILURE)
+    # The job's timeout would interrupt slow errbacks here, but not in finish_run().
+    run.timed_out_request = request
 
 
 def _announce_hard_limit(request: Request, hard_limit: float | None) -> None:

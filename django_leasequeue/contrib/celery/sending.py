@@ -1,18 +1,20 @@
 """Dispatch a Celery message as a job."""
 
 import json
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, TypeVar
 from uuid import uuid4
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from django_leasequeue import Concurrency, Rate, Share
+from django_leasequeue import Concurrency, JobSpec, Rate, Share
 from django_leasequeue.contrib.celery import control, registration, task_states
 from django_leasequeue.contrib.celery.conf import get_app, to_job_priority
 from django_leasequeue.contrib.celery.database import (
@@ -29,10 +31,24 @@ from django_leasequeue.contrib.celery.messages import (
     TaskMessage,
     get_group_label,
 )
-from django_leasequeue.contrib.celery.runs import Run, get_current_run
+from django_leasequeue.contrib.celery.runs import (
+    HeldSend,
+    Run,
+    Sends,
+    activate,
+    get_current_run,
+)
 from django_leasequeue.exceptions import JobRunAborted, UnknownTask
-from django_leasequeue.extensions import get_setting
+from django_leasequeue.extensions import (
+    dispatch_prepared,
+    get_setting,
+    prepare_dispatch,
+    retry_during_outage,
+    will_commit,
+)
 from django_leasequeue.managers import Dispatch
+
+T = TypeVar("T")
 
 # The options of a job that apply_async(leasequeue={...}) can set.
 SEND_OPTIONS = frozenset({"dedup", "concurrency", "rate", "share"})
@@ -54,16 +70,29 @@ def send(message: TaskMessage, queue: str) -> None:
     """Store the message as a job, unless it is revoked or a retry of the running job."""
     run = get_current_run()
     if run is not None:
-        # Another worker may run the same job, and would continue its canvas again.
+        if run.sends is Sends.FORCED:
+            retry_during_outage(run.context, partial(_dispatch, message, queue))
+            return
+        # A handler's send belongs to the handler's transaction, if there is one.
+        if (
+            run.sends is Sends.HELD
+            and not (
+                will_commit(get_jobs().db) and get_setting("CELERY_SEND_IN_TRANSACTION")
+            )
+            and not _is_retry_of_job(message, queue, run)
+        ):
+            _hold(run, message, queue)
+            return
+        # Another worker may run the same job, and would send the same tasks.
         if (reason := run.context.lost_why) is not None:
             raise JobRunAborted(run.context.job_id, reason)
         if _is_retry_of_job(message, queue, run):
-            run.retry = partial(_dispatch, message, queue), _get_time(message, "eta")
+            run.retry = partial(_hold, run, message, queue), _get_time(message, "eta")
             return
         if run.message.id in message.get_task_ids():
             # self.retry() and self.replace() raise an exception after their send. Inside
             # atomic(), that would roll the send back and lose the task.
-            run.deferred_sends.append(partial(_dispatch, message, queue))
+            _hold(run, message, queue)
             return
     if (manual := take_manual_send(message.name)) is not None:
         # Always use the caller's transaction, in which the admin records the dispatch.
@@ -83,6 +112,45 @@ def send(message: TaskMessage, queue: str) -> None:
         )
     else:
         call_on_separate_connection(partial(_dispatch, message, queue))
+
+
+def _hold(run: Run, message: TaskMessage, queue: str) -> None:
+    """Keep a send for the run's outcome. An invalid one raises now, as Celery expects."""
+
+    def prepare(*args: Any, **options: Any) -> Any:
+        return prepare_dispatch(JobSpec(*args, **options), get_jobs().db)
+
+    job = _convert(message, queue, _get_dispatch_options(message), prepare)
+    run.held.append(HeldSend(message, queue, job))
+
+
+@allow_async_callers
+def store_awaited(run: Run, task_ids: set[str]) -> None:
+    """Store the held sends that lead to these tasks, without waiting for the outcome."""
+    for item in [*run.held]:
+        if isinstance(item, HeldSend) and task_ids & item.message.get_task_ids():
+            run.held.remove(item)
+            store_held(run, [item])
+
+
+def store_held(run: Run, held: list[HeldSend | Callable[[], object]]) -> None:
+    """Make held sends and writes. The worker repeats this after a rollback."""
+    sends = [item for item in held if isinstance(item, HeldSend)]
+    revoked = control.get_revoked_ids([item.message for item in sends])
+    # The outcome would overwrite the state of a revoked retry. Its own run discards it.
+    revoked.discard(run.message.id)
+    wanted = [item for item in sends if item.message.id not in revoked]
+    results = dispatch_prepared([item.job for item in wanted], get_jobs().db)
+    for sent, (job, outcome) in zip(wanted, results, strict=True):
+        if outcome != "added":
+            task_states.store_alias(sent.message.id, job.pk)
+    with activate(Run(run.context, run.message, "", sends=Sends.FORCED)):
+        for item in held:
+            if not isinstance(item, HeldSend):
+                item()
+    for message, queue, _ in sends:
+        if message.id in revoked:
+            call_outside_transactions(partial(control.announce_revoked, message, queue))
 
 
 def _is_retry_of_job(message: TaskMessage, queue: str, run: Run) -> bool:
@@ -126,20 +194,31 @@ def _dispatch(
     options = _get_dispatch_options(message)
     if priority is not None:
         options["priority"] = priority
-    if message.name not in get_app().tasks:
-        import_module(registration.TASK_MODULE)
-    if message.name in get_app().tasks or registration.has_counterpart(message.name):
-        dispatch = _dispatch_celery_task(message, queue, options)
-    else:
-        try:
-            dispatch = _dispatch_converted_task(message, queue, options)
-        except UnknownTask:
-            # As with any broker, the workers may know a task that this process doesn't.
-            dispatch = _dispatch_celery_task(message, queue, options)
-    job, outcome = dispatch
+    if (run := get_current_run()) is not None and run.has_announced_outcome:
+        # A task from a handler's transaction may read the result of the running task.
+        options.update(after=run.context.job_id, even_if_failed=True)
+    job, outcome = dispatch = _convert(message, queue, options, get_jobs().dispatch)
     if outcome != "added":
         task_states.store_alias(message.id, job.pk)
     return dispatch
+
+
+def _convert(
+    message: TaskMessage,
+    queue: str,
+    options: dict[str, Any],
+    dispatch: Callable[..., T],
+) -> T:
+    """Call `dispatch` with the task, arguments and options of the message's job."""
+    if message.name not in get_app().tasks:
+        import_module(registration.TASK_MODULE)
+    if not (
+        message.name in get_app().tasks or registration.has_counterpart(message.name)
+    ):
+        # As with any broker, the workers may know a task that this process doesn't.
+        with suppress(UnknownTask):
+            return _dispatch_converted_task(message, queue, options, dispatch)
+    return _dispatch_celery_task(message, queue, options, dispatch)
 
 
 def _get_dispatch_options(message: TaskMessage) -> dict[str, Any]:
@@ -149,10 +228,6 @@ def _get_dispatch_options(message: TaskMessage) -> dict[str, Any]:
     options["group"] = get_group_label(message.id)
     options["run_at"] = _get_time(message, "eta")
     run = get_current_run()
-    if run is not None and run.has_announced_outcome:
-        # An errback or a signal handler's task may read the result of the running task,
-        # which is only stored when its job has finished.
-        options.update(after=run.context.job_id, even_if_failed=True)
     if run is not None and (message.id, message.name) == (
         run.message.id,
         run.message.name,
@@ -197,8 +272,11 @@ def _get_time(message: TaskMessage, header: str) -> datetime | None:
 
 
 def _dispatch_celery_task(
-    message: TaskMessage, queue: str, options: dict[str, Any]
-) -> Dispatch:
+    message: TaskMessage,
+    queue: str,
+    options: dict[str, Any],
+    dispatch: Callable[..., T],
+) -> T:
     task = registration.get_task(message.name)
     options["queue"] = queue
     options.setdefault("priority", to_job_priority(message.properties["priority"]))
@@ -216,7 +294,6 @@ def _dispatch_celery_task(
         # Skipping this message as a duplicate would lose work, so give it an unused id.
         options["dedup"] = f"celery:{uuid4()}"
 
-    dispatch = get_jobs().dispatch
     if (fields := message.to_plain_job()) is not None:
         try:
             return dispatch(
@@ -242,8 +319,11 @@ def _is_continuation(message: TaskMessage) -> bool:
 
 
 def _dispatch_converted_task(
-    message: TaskMessage, queue: str, options: dict[str, Any]
-) -> Dispatch:
+    message: TaskMessage,
+    queue: str,
+    options: dict[str, Any],
+    dispatch: Callable[..., T],
+) -> T:
     """Dispatch a task of this package that Celery has sent by name, or raise UnknownTask."""
     # Raises UnknownTask.
     get_jobs().of_task(message.name)
@@ -266,4 +346,4 @@ def _dispatch_converted_task(
             options.update(run_at=None, expires=datetime.fromtimestamp(0, UTC))
     if limits := [limit for limit in message.headers.get("timelimit") or () if limit]:
         options["timeout"] = min(limits)
-    return get_jobs().dispatch(message.name, message.args, message.kwargs, **options)
+    return dispatch(message.name, message.args, message.kwargs, **options)

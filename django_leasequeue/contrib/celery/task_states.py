@@ -36,7 +36,7 @@ from django_leasequeue.contrib.celery.messages import (
     restore_json_types,
 )
 from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
-from django_leasequeue.contrib.celery.runs import Run
+from django_leasequeue.contrib.celery.runs import Run, with_outcome
 from django_leasequeue.exceptions import JobTimeout, UnknownTask, WorkersLost
 from django_leasequeue.extensions import is_storable_result
 from django_leasequeue.models import Job
@@ -62,10 +62,12 @@ _CELERY_EXCEPTIONS = {
 }
 
 
-def get_celery_exception(error: dict[str, Any]) -> Exception | None:
-    """Return Celery's exception for a failure that a worker has detected, or None."""
-    cls = _CELERY_EXCEPTIONS.get(error.get("exception_class", ""))
-    return None if cls is None else cls(error["message"])
+def to_result(backend: Any, error: dict[str, Any]) -> Any:
+    """Convert an entry of a job's errors to the result of a failed Celery task."""
+    if cls := _CELERY_EXCEPTIONS.get(error["exception_class"]):
+        return backend.prepare_exception(cls(error["message"]))
+    module, _, name = error["exception_class"].rpartition(".")
+    return {"exc_module": module, "exc_type": name, "exc_message": [error["message"]]}
 
 
 def _get_record_key(task_id: str) -> str:
@@ -154,6 +156,7 @@ def _to_job_result(backend: Any, value: Any) -> Any:
     return result if is_storable_result(result) else _NOT_STORABLE
 
 
+@with_outcome
 def store_outside_run(backend: Any, task_id: str, state: State) -> None:
     """Store a state for a task that isn't running in this process."""
     job = find_jobs([task_id]).get(task_id)
@@ -169,7 +172,7 @@ def store_outside_run(backend: Any, task_id: str, state: State) -> None:
 
 def revoke_unsent(backend: Any, task_ids: Collection[str]) -> None:
     """Store the state REVOKED for those PENDING tasks that have no job."""
-    found = get_states(backend, {*task_ids} - find_jobs(task_ids).keys())
+    found = backend.get_states({*task_ids} - find_jobs(task_ids).keys())
     pending = [id for id in found if found[id]["status"] == states.PENDING]
     if keys := [*map(_get_record_key, pending)]:
         job = Job(status="cancelled", finished_at=datetime.now(UTC))
@@ -271,16 +274,9 @@ def _get_state_of_job(backend: Any, job: Job | None) -> State:
         revoked = backend.prepare_exception(TaskRevokedError("revoked"))
         return {**state, "status": states.REVOKED, "result": revoked}
     error = job.errors[-1]
-    exception = get_celery_exception(error)
-    if exception is None:
-        module, _, name = error["exception_class"].rpartition(".")
-        result = {"exc_module": module, "exc_type": name}
-        result["exc_message"] = [error["message"]]
-    else:
-        result = backend.prepare_exception(exception)
     return {
         **state,
         "status": states.FAILURE,
-        "result": result,
+        "result": to_result(backend, error),
         "traceback": error["traceback"],
     }

@@ -47,6 +47,7 @@ from django_leasequeue.worker.run import (
     callbacks,
     leftover_state,
     middleware,
+    outcome_writes,
     runner,
     transaction_renewal,
 )
@@ -406,7 +407,17 @@ class Executor:
                 self._run_atomic_task(run)
             else:
                 begin = partial(self._before_task, run)
-                self._submit_outcome(run, runner.run_task(run.job, run.context, begin))
+                outcome, settled = runner.run_task(run.job, run.context, begin), None
+                if run.task is not None and run.task.before_outcome is not None:
+                    # A crash in the hook must count, even if the task wasn't called.
+                    assert run.job_table_index is not None
+                    self._supervisor_link.report_job_started(
+                        run.job, run.job_table_index
+                    )
+                    outcome, settled = outcome_writes.store_with_writes(
+                        run, outcome, self._database
+                    )
+                self._end_run(run, outcome, settled)
         except BaseException as error:
             self._submit_outcome(run, _handle_internal_error(run, error))
         finally:
@@ -477,6 +488,11 @@ class Executor:
             settle=self._store_outcome_now,
             begin=partial(self._before_task, run),
         )
+        self._end_run(run, outcome, settled)
+
+    def _end_run(
+        self, run: Run, outcome: Outcome, settled: SettleResult | None
+    ) -> None:
         if settled is None:
             self._submit_outcome(run, outcome)
         elif self._held_runs.mark_outcome_decided(run):

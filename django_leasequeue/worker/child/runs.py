@@ -40,6 +40,8 @@ class Run:
     job_table_index: int | None = None
     # Whether the outcome is decided, because the task ended or the job was released.
     is_outcome_decided: bool = False
+    # Whether outcome_writes.py has sent a COMMIT, whose reply may have been lost.
+    may_have_committed: bool = False
     # Whether the loss of its lease has been logged.
     is_lease_loss_logged: bool = False
     # The run's outcome, once it has been written to the database.

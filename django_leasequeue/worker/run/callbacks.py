@@ -229,6 +229,9 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
                 if ended.tracing_span
                 else nullcontext()
             ):
+                if isinstance(run, KilledRun):
+                    # An earlier release's supervisor fails a job without the hook.
+                    call_before_outcome(ended, ended.stored_outcome, is_stored=True)
                 run_callbacks(
                     ended.job, ended.task, ended.stored_outcome, self._database
                 )
@@ -362,6 +365,28 @@ async def _await_callback(awaitable: Any) -> None:
     except (SystemExit, KeyboardInterrupt) as error:
         # These exceptions would stop the event loop if they propagated.
         raise RuntimeError(f"It raised {type(error).__name__}.") from error
+
+
+def call_before_outcome(
+    run: Run, outcome: Outcome, *, is_stored: bool = False
+) -> Callable[[], object] | None:
+    """Call the task's `before_outcome` hook, and return the function that makes its writes."""
+    job, hook = run.job, run.task.before_outcome if run.task else None
+    if hook is None:
+        return None
+    try:
+        if not isinstance(outcome, Failed):
+            return hook(run.context, None)
+        origin = origins.dispatched_by(origins.format_job_origin(job.id))
+        with JobConnections(), ExitForkedProcesses(), LoggingForJob(job), origin:
+            write = hook(run.context, build_ended_run(job, outcome))
+            if write is not None and is_stored:
+                write()
+            return write
+    except BaseException as error:
+        text = ": its before_outcome hook raised."
+        log_job_message(logger.error, job, text, error=redact_error(job, error))
+        return None
 
 
 def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:

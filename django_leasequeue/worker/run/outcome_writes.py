@@ -1,0 +1,109 @@
+"""Commit the writes of a task's `before_outcome` hook together with the run's outcome.
+
+The job's own thread does this, so that slow writes delay no other outcome. The job's row
+is locked last, so its lease is renewed in the meantime.
+"""
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+from django.db import transaction
+
+from django_leasequeue import origins
+from django_leasequeue.conf import conf
+from django_leasequeue.db.transactions import read_committed_transaction
+from django_leasequeue.exceptions import JobRunAborted
+from django_leasequeue.jobs.settle import (
+    SettleResult,
+    SettleStatus,
+    classify_unwritten_outcomes,
+)
+from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Failed, Outcome, Released, RetryLater
+from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.connections.job_connections import JobConnections
+from django_leasequeue.worker.error_redaction import redact_error
+from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.run.callbacks import call_before_outcome
+from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.outage_retry import retry_during_outage
+from django_leasequeue.worker.run.outcome_rules import (
+    get_max_recoveries,
+    permanent_failure_outcome,
+)
+
+# The pause before another attempt, while another transaction has locked the job's row.
+_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.01, 1.0
+
+
+def store_with_writes(
+    run: Run, outcome: Outcome, using: str
+) -> tuple[Outcome, SettleResult | None]:
+    """Return the final outcome, with its SettleResult unless the caller has to store it."""
+    job, task = run.job, run.task
+    if task is None or task.before_outcome is None:
+        return outcome, None
+    job.record_run_duration()
+    if (
+        job.lost_alone
+        > get_max_recoveries(job, task) + conf.max_recoveries(job.queue) + 1
+    ):
+        return outcome, None  # The hook itself keeps crashing the process.
+    # If the writes are rejected, the job fails, and the hook gets to report that.
+    for _ in range(2):
+        write = call_before_outcome(run, outcome)
+        is_repeated = isinstance(outcome, RetryLater) and not outcome.counted
+        if write is None or is_repeated or isinstance(outcome, Released):
+            break
+        if run.context.lease_lost:
+            return Released(lost=True), None
+        try:
+            with (
+                JobConnections(),
+                ExitForkedProcesses(),
+                origins.dispatched_by(origins.format_job_origin(job.id)),
+            ):
+                commit = partial(_commit, run, outcome, write, using)
+                return outcome, retry_during_outage(run.context, commit)
+        except JobRunAborted:
+            return Released(lost=True), None
+        except Exception as error:
+            text = ": the writes that belong to its outcome failed."
+            log_job_message(logger.error, job, text, error=redact_error(job, error))
+            if run.context.committed is not None:
+                return outcome, SettleResult(SettleStatus.WRITTEN)
+            if not isinstance(outcome, Failed):
+                outcome = permanent_failure_outcome(job, error)
+    return outcome, None
+
+
+def _commit(
+    run: Run, outcome: Outcome, write: Callable[[], object], using: str
+) -> SettleResult:
+    job, context, jobs = run.job, run.context, Job.objects.using(using)
+    result, pause = SettleResult(SettleStatus.BUSY), 0.0
+    if run.may_have_committed:
+        result = classify_unwritten_outcomes(jobs, [(job, outcome)])[job]
+    while result.write_status is SettleStatus.BUSY:
+        time.sleep(pause)
+        pause = min(pause * 2 + _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS)
+        # Only this transaction's own write of the outcome may count as written.
+        job.status_before_delete = None
+        try:
+            with read_committed_transaction(using):
+                on_commit = partial(setattr, context, "committed", outcome)
+                transaction.on_commit(on_commit, using=using)
+                write()
+                [result] = jobs.settle(
+                    [(job, outcome)], with_writes=True, recognise=False
+                )
+                if result.write_status is SettleStatus.WRITTEN:
+                    # After the commit, a renewal would report the lease as lost.
+                    run.may_have_committed = context.is_settled = True
+                else:
+                    transaction.set_rollback(True, using=using)
+        except BaseException:
+            context.is_settled = context.committed is not None
+            raise
+    return result
