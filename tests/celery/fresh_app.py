@@ -30,6 +30,7 @@ def app(settings):
         mock.patch.dict(registry._tasks_by_name),
         mock.patch.dict(registration._tasks_by_name),
     ):
+        new.set_current()
         yield new
     conf._import_app.cache_clear()
     # Running a task has made the new app Celery's current one.

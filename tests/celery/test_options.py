@@ -365,3 +365,18 @@ def test_share_of_a_task_and_of_a_send_applies_to_retries(celery_task):
     run_all()
     shares = sorted(Job.objects.values_list("share", "share_weight"))
     assert shares == [("gold", 3)] * 2 + [("tenant:7", 1)] * 2
+
+
+def test_replacement_is_not_skipped_as_a_duplicate(celery_task):
+    @celery_task(leasequeue={"dedup": "export"})
+    def export(number):
+        return number
+
+    @celery_task(bind=True)
+    def start(self):
+        return self.replace(export.s(2))
+
+    export.apply_async([1], countdown=600)
+    result = start.delay()
+    run_all()
+    assert result.result == 2

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import ContextVar
-from datetime import timedelta
 from typing import Any
 
 from celery import Celery, states
@@ -16,6 +15,7 @@ from kombu.utils import json as kombu_json
 
 from django_leasequeue import clock
 from django_leasequeue.contrib.celery import chord_parts, task_states
+from django_leasequeue.contrib.celery.conf import to_number
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
     get_jobs,
@@ -58,9 +58,12 @@ class JobBackend(BaseBackend):
     supports_native_join = True
 
     @staticmethod
-    def get_retention(app: Celery) -> float | timedelta | None:
+    def get_retention(app: Celery) -> float | None:
         """Return how long a succeeded job must be kept for its result, or None for ever."""
-        return app.conf.result_expires or None
+        return to_number(app.conf.result_expires, "result_expires") or None
+
+    def prepare_expires(self, value: Any, type: Any = None) -> float | None:
+        return self.get_retention(self.app)
 
     def as_uri(self, include_password: bool = False) -> str:
         return "leasequeue://"
@@ -227,7 +230,7 @@ class JobBackend(BaseBackend):
         last = callback.tasks[-1] if is_chain else callback
         if last.subtask_type or not last.id:
             return super().chord_error_from_stack(callback, exc)
-        # Celery 5.6 would store the failure of a chain under an id that no result has.
+        # Before 5.7, Celery stores a chain's failure under an id that no result has.
         callback.id = last.id
         if (outer_body := callback.options.get("chord")) and exc is not None:
             chord_parts.store_state(self, str(callback.id), states.FAILURE, exc)

@@ -48,7 +48,8 @@ def wait_for_header(run: Run, task: Any) -> None:
     elif kwargs.get("max_retries") is None:
         _, claims = context.fence
         delay = chord_parts.FIRST_POLL_SECONDS * 2 ** min(claims, _MAX_DOUBLINGS)
-        raise Snooze(kwargs.get("interval") or min(delay, task.default_retry_delay))
+        max_delay = float(task.default_retry_delay)
+        raise Snooze(kwargs.get("interval") or min(delay, max_delay))
 
 
 def _add_later_members(run: Run, backend: Any, header: list[Any]) -> list[Any] | None:

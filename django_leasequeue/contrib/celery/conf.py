@@ -1,6 +1,7 @@
 """The settings of the bridge, and the worker defaults that Celery's tasks rely on."""
 
 from contextlib import suppress
+from datetime import timedelta
 from functools import cache
 from typing import Any
 
@@ -101,7 +102,31 @@ def _import_app(path: str) -> Celery:
     return app
 
 
+def to_number(value: Any, name: str) -> float | None:
+    """Convert the value of a Celery option, which may be text from the environment."""
+    if value is None or isinstance(value, int):
+        return value
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    try:
+        return None if value == "" else float(value)
+    except (TypeError, ValueError):
+        raise ValueError(f"Celery's {name} must be a number, not {value!r}.") from None
+
+
+def get_time_limits(task: Any, header: Any = None) -> tuple[float | None, float | None]:
+    """Return the hard and soft limit in a message's `timelimit`, or else those of its task."""
+    hard, soft = header or (None, None)
+    if task is not None:
+        hard = hard or task.time_limit or task.app.conf.task_time_limit
+        soft = soft or task.soft_time_limit or task.app.conf.task_soft_time_limit
+    return to_number(hard, "time_limit"), to_number(soft, "soft_time_limit")
+
+
 def to_job_priority(priority: int | None) -> int:
     """Convert a Celery priority to that of a job, for which a higher number runs first."""
-    limited = max(0, min(int(priority or 0), _MAX_JOB_PRIORITY))
+    try:
+        limited = max(0, min(int(priority or 0), _MAX_JOB_PRIORITY))
+    except (TypeError, ValueError):
+        return 0  # As on Redis.
     return -limited if get_setting("CELERY_PRIORITY_ORDER") == "redis" else limited

@@ -129,7 +129,7 @@ class TaskMessage:
 
         Raises ContentDisallowed if the app doesn't accept the message's serializer.
         """
-        headers, data = dict(published["headers"]), published["body"]
+        headers, data = _DEFAULT_HEADERS | published["headers"], published["body"]
         if method := headers.pop("compression", None):
             data = compression.decompress(data, method)
         body = (
@@ -162,6 +162,9 @@ class TaskMessage:
         if BODY_KEYWORD in job.kwargs:
             args, kwargs, canvas = load_stored_body(app, job.kwargs[BODY_KEYWORD])
             return cls(headers, properties, args, kwargs, canvas)
+        if "argsrepr" not in headers:
+            headers["argsrepr"] = saferepr(job.args, app.amqp.argsrepr_maxsize)
+            headers["kwargsrepr"] = saferepr(job.kwargs, app.amqp.kwargsrepr_maxsize)
         message = cls(headers, properties, job.args, job.kwargs)
         if "canvas" in stored:
             message.canvas = kombu_json.loads(stored["canvas"])

@@ -11,7 +11,7 @@ from celery.utils.time import rate as parse_rate
 from django_leasequeue import Rate, Task
 from django_leasequeue.contrib.celery import running
 from django_leasequeue.contrib.celery.backend import JobBackend, uses_job_backend
-from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.conf import get_app, get_time_limits, to_number
 from django_leasequeue.contrib.celery.manual import CelerySender
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD, load_stored_body
 from django_leasequeue.extensions import register_task
@@ -81,13 +81,14 @@ def register(name: str, schedules: Sequence[Any] = ()) -> Task[..., Any]:
 
 def _convert_options(celery_task: Any) -> dict[str, Any]:
     """Return the options of @task that correspond to a Celery task's attributes."""
-    conf, max_retries = celery_task.app.conf, celery_task.max_retries
+    max_retries = to_number(celery_task.max_retries, "max_retries")
+    hard_limit, _ = get_time_limits(celery_task)
     options: dict[str, Any] = {
         "max_attempts": _MAX_ATTEMPTS
         if max_retries is None
         else max(1, int(min(max_retries + 1, _MAX_ATTEMPTS))),
         "max_recoveries": None if running.may_run_again(celery_task) else 0,
-        "timeout": get_job_timeout(celery_task.time_limit or conf.task_time_limit),
+        "timeout": get_job_timeout(hard_limit),
     }
     if isinstance(queue := getattr(celery_task, "queue", None), str) and queue:
         options["queue"] = queue

@@ -39,7 +39,7 @@ from django_leasequeue.contrib.celery import (
     task_states,
 )
 from django_leasequeue.contrib.celery.backend import JobBackend
-from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.conf import get_app, get_time_limits
 from django_leasequeue.contrib.celery.database import get_jobs, log_errors
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
@@ -189,10 +189,7 @@ def _run_request(run: Run, task: Any) -> Any:
     signals.task_received.send(sender=None, request=request)
     request.on_accepted(os.getpid(), clock.now())
     tracer = _get_tracer(get_app(), task)
-    hard_limit, soft_limit = request.time_limits
-    conf = task.app.conf
-    hard_limit = hard_limit or task.time_limit or conf.task_time_limit
-    soft_limit = soft_limit or task.soft_time_limit or conf.task_soft_time_limit
+    hard_limit, soft_limit = get_time_limits(task, request.time_limits)
     try:
         with limits.enforce(run, request, soft_limit, hard_limit):
             value, info, seconds, text = tracer(
@@ -413,7 +410,7 @@ def _end_at_hard_limit(run: Run, request: Request, hard_limit: float | None) -> 
 def _announce_hard_limit(request: Request, hard_limit: float | None) -> None:
     request.on_timeout(False, hard_limit)
     if CELERY_VERSION < (5, 7):
-        # Celery 5.6 does this in on_failure(), which would also call the errbacks again.
+        # Older versions do this in on_failure(), which would call the errbacks again.
         _send_task_failure(request, TimeLimitExceeded(hard_limit))
 
 

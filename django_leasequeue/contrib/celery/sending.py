@@ -16,7 +16,11 @@ from django.db import connections
 
 from django_leasequeue import Concurrency, JobSpec, Rate, Share
 from django_leasequeue.contrib.celery import control, registration, task_states
-from django_leasequeue.contrib.celery.conf import get_app, to_job_priority
+from django_leasequeue.contrib.celery.conf import (
+    get_app,
+    get_time_limits,
+    to_job_priority,
+)
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
     call_on_separate_connection,
@@ -36,6 +40,7 @@ from django_leasequeue.contrib.celery.runs import (
     Run,
     Sends,
     activate,
+    find_run,
     get_current_run,
 )
 from django_leasequeue.exceptions import JobRunAborted, UnknownTask
@@ -210,7 +215,8 @@ def _convert(
     dispatch: Callable[..., T],
 ) -> T:
     """Call `dispatch` with the task, arguments and options of the message's job."""
-    if message.name not in get_app().tasks:
+    # Reading `tasks` finalizes the app, which then gets no more tasks from a second app.
+    if message.name not in get_app()._tasks:
         import_module(registration.TASK_MODULE)
     if not (
         message.name in get_app().tasks or registration.has_counterpart(message.name)
@@ -280,7 +286,7 @@ def _dispatch_celery_task(
     task = registration.get_task(message.name)
     options["queue"] = queue
     options.setdefault("priority", to_job_priority(message.properties["priority"]))
-    hard_limit, _ = message.headers.get("timelimit") or (None, None)
+    hard_limit, _ = get_time_limits(None, message.headers["timelimit"])
     if hard_limit:
         options["timeout"] = registration.get_job_timeout(hard_limit)
     celery_task = get_app().tasks.get(message.name)
@@ -313,6 +319,7 @@ def _is_continuation(message: TaskMessage) -> bool:
     headers = message.headers
     return bool(
         headers.get("retries")
+        or find_run(message.id)
         or headers.get("replaced_task_nesting")
         or message.has_canvas
     )
@@ -344,6 +351,6 @@ def _dispatch_converted_task(
         if options["run_at"] is not None and expires <= options["run_at"]:
             # Celery accepts such a message, and revokes its task.
             options.update(run_at=None, expires=datetime.fromtimestamp(0, UTC))
-    if limits := [limit for limit in message.headers.get("timelimit") or () if limit]:
+    if limits := [*filter(None, get_time_limits(None, message.headers["timelimit"]))]:
         options["timeout"] = min(limits)
     return dispatch(message.name, message.args, message.kwargs, **options)

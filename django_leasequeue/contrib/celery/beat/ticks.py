@@ -10,7 +10,7 @@ from django.dispatch import receiver
 
 from django_leasequeue.contrib.celery import beat
 from django_leasequeue.contrib.celery.beat import rows, times
-from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.conf import get_app, to_number
 from django_leasequeue.contrib.celery.messages import get_group_label
 from django_leasequeue.extensions import get_setting
 from django_leasequeue.models import Schedule
@@ -45,7 +45,7 @@ def prepare_tick(schedule: Schedule, tick: Any, **kwargs: Any) -> None:
         return
     app = get_app()
     delay = max(0, (app.now().timestamp() - tick.at.timestamp()))
-    deadline = app.conf.beat_cron_starting_deadline
+    deadline = to_number(app.conf.beat_cron_starting_deadline, "starting deadline")
     if source == beat.POLLED:
         _decline_unless_due(app, schedule, tick)
     elif schedule.kind == "cron" and deadline is not None and delay > deadline:

@@ -63,6 +63,9 @@ def _iter_task_problems(task: Task) -> Iterator[tuple[str, str]]:
             "Each message is run by itself. A custom Request class or before_start() can "
             "act before the task.",
         )
+    for name in ("max_retries", "default_retry_delay"):
+        if isinstance(getattr(task, name), str) and not task.name.startswith("celery."):
+            yield f"has text as its {name}, so Celery can't retry it", "Use a number."
     # A base class may run the coroutine in its __call__().
     if inspect.iscoroutinefunction(task.run) and type(task).__call__ is Task.__call__:
         yield (
@@ -109,7 +112,7 @@ def _get_path(value: Any) -> str | None:
     if isinstance(value, partial):
         value = value.func
     # connect(retry=True) wraps the receiver in a function of Celery's.
-    if hasattr(value, "_dispatch_uid"):
+    if inspect.isfunction(value) and value.__module__ == Signal.__module__:
         value = inspect.getclosurevars(value).nonlocals.get("retry_fun", value)
     if not hasattr(value, "__qualname__"):
         value = type(value)
