@@ -12,6 +12,7 @@ from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.platforms import signals as platform_signals
 from celery.utils.functional import maybe_list
+from celery.utils.nodenames import default_nodename
 from celery.worker.state import REVOKE_EXPIRES
 from django.db import connections, transaction
 from kombu.exceptions import ContentDisallowed, DecodeError
@@ -213,6 +214,7 @@ def announce_revoked(
         {**message.headers, **message.canvas},
         args=message.args,
         kwargs=message.kwargs,
+        hostname=default_nodename(None) if terminated else None,
         delivery_info={"exchange": "", "routing_key": queue},
     )
     backend = app.backend if task is None else task.backend

@@ -17,6 +17,7 @@ from django_leasequeue.extensions import get_setting
 
 _APP_CHECKS = (
     settings.check_broker,
+    settings.check_other_apps,
     settings.check_result_backend,
     settings.check_celery_settings,
     settings.check_worker_settings,

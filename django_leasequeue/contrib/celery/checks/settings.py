@@ -1,11 +1,13 @@
 """Check Celery's settings, and those of LEASEQUEUE that Celery's tasks rely on."""
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 from celery import Celery
 from celery.app.defaults import DEFAULTS
 from celery.backends.rpc import RPCBackend
+from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning
 from django.db import connections, router
 
@@ -27,7 +29,7 @@ _WORKER_SETTING_RISKS = {
 }
 
 
-def check_broker(app: Celery) -> Iterator[CheckMessage]:
+def check_broker(app: Celery, owner: str = "The Celery app") -> Iterator[CheckMessage]:
     """Warn if the app sends its tasks to another broker."""
     # Only the scheme is shown, because the URL may contain a password.
     url = app.conf.broker_write_url or "amqp://"
@@ -37,12 +39,32 @@ def check_broker(app: Celery) -> Iterator[CheckMessage]:
         schemes = {str(app.conf.broker_transport)}
     if (others := schemes - {"leasequeue"}) and not app.conf.task_always_eager:
         yield Warning(
-            f"The Celery app sends its tasks to {', '.join(sorted(others))}, where "
+            f"{owner} sends its tasks to {', '.join(sorted(others))}, where "
             "'manage.py runjobs' doesn't see them.",
             hint='Set CELERY_BROKER_URL = "leasequeue://". An environment variable of this name '
-            "takes precedence, and so does broker_write_url.",
+            "takes precedence, and so do Celery(broker=...) and broker_write_url.",
             id="leasequeue.W502",
         )
+
+
+def check_other_apps(app: Celery) -> Iterator[CheckMessage]:
+    """Check each other app through which the project sends the tasks of this one."""
+    seen, backend = {app}, app.backend_cls or app.conf.result_backend
+    for name, task in sorted(app.tasks.items()):
+        # Every app gets a copy of each task, but callers use the one in the task's module.
+        declared = getattr(sys.modules.get(task.__module__), task.__name__, None)
+        other = getattr(declared, "app", None)
+        if not isinstance(other, Celery) or other in seen:
+            continue
+        seen.add(other)
+        owner = f"The second Celery app {other.main!r}, which has the task {name!r},"
+        yield from check_broker(other, owner)
+        if (other.backend_cls or other.conf.result_backend or backend) != backend:
+            yield Warning(
+                f"{owner} reads results from a backend that workers don't write to.",
+                hint="Give it the result backend of LEASEQUEUE['CELERY_APP'].",
+                id="leasequeue.W519",
+            )
 
 
 def check_result_backend(app: Celery) -> Iterator[CheckMessage]:
@@ -54,6 +76,12 @@ def check_result_backend(app: Celery) -> Iterator[CheckMessage]:
             id="leasequeue.E503",
         )
     elif isinstance(app.backend, JobBackend):
+        if apps.is_installed("django_celery_results"):
+            yield Warning(
+                "django-celery-results is installed, but its tables and admin get no results.",
+                hint='Set CELERY_RESULT_BACKEND = "django-db", or remove the app.',
+                id="leasequeue.W520",
+            )
         for name, hint in setting_names.NOT_HONOURED_BY_JOB_BACKEND.items():
             if _is_changed(app, name):
                 yield _make_setting_warning(name, hint)
