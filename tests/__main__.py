@@ -287,7 +287,7 @@ class Session:
                 "--no-compile",
                 "--no-deps",
                 f"--target={OLDER_CELERY_DIR}",
-                f"celery=={matrix.OLDER_CELERY}",
+                *matrix.OLDER_CELERY_PACKAGES,
             )
             bootstrap.virtual_environment(
                 CELERY_BEAT_DIR.parent.name,

@@ -283,15 +283,20 @@ CELERY_DATABASE_TESTS = _test_paths(
     "celery", "results", "revoke", "sending", "serializers", "transactions"
 )
 # The bridge's tests that depend most on the version of Celery.
-CELERY_VERSION_TESTS = _test_paths("celery", "limits", "running", "structure")
-# constraints.txt pins the newest Celery. One part puts this release in front of it.
-OLDER_CELERY = "5.6.3"
+CELERY_VERSION_TESTS = _test_paths(
+    "celery", "limits", "retries", "running", "structure"
+)
+# constraints.txt pins the newest Celery. One part puts the oldest in front of it.
+OLDER_CELERY = "5.3.0"
+# kombu 5.3.0 doesn't work on Python 3.12 and later.
+OLDER_CELERY_PACKAGES = [f"celery=={OLDER_CELERY}", "billiard==4.1.0", "kombu==5.3.4"]
 OLDER_CELERY_PART = "older-celery"
 # django-celery-beat requires Django < 6.1, but works with it. So it is installed without
-# resolving its dependencies, which are listed here.
+# resolving its dependencies, which are listed here with django-celery-results.
 CELERY_BEAT_PACKAGES = [
     "cron-descriptor==1.4.5",
     "django-celery-beat==2.9.0",
+    "django-celery-results==2.6.0",
     "django-timezone-field==7.2.2",
     "python-crontab==3.4.0",
 ]
