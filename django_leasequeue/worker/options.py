@@ -124,6 +124,11 @@ class WorkerOptions:
         return self.job is None and not self.in_web_process
 
     @property
+    def has_one_job_per_process(self) -> bool:
+        """Whether `processes` limits the running jobs, so that no extra child may run one."""
+        return self.threads == self.async_tasks == 1
+
+    @property
     def max_held_jobs(self) -> int:
         """The maximum number of jobs that a process may have claimed but not yet finished.
 

@@ -228,7 +228,8 @@ def test_overtaken_jobs_keep_one_slot_for_a_limited_time(dispatch, clock):
     "change", [{"has_started_any_job": True}, {"started_at": -HOUR}]
 )
 def test_second_child_that_gets_no_suspect_waits_for_one(change):
-    pool = ChildPool(mock.Mock(stop_after=None, processes=1), mock.Mock())
+    options = mock.Mock(stop_after=None, processes=1, has_one_job_per_process=False)
+    pool = ChildPool(options, mock.Mock())
     for is_stopped in (True, False):
         child = pool._isolated_job_slot.child = mock.Mock(
             stop_requested=False, has_started_any_job=False, started_at=now()

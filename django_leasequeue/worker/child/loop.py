@@ -208,6 +208,9 @@ class WorkerLoop:
             self._idle_sleep.record_unavailable()
             if self._jobs_until_stop == 0:
                 self._wait_for_background_work()
+            elif self._options.has_one_job_per_process:
+                # The next child must wait for this one's job, but schedules must not.
+                self._wait_for_running_jobs(until=StopLevel.GRACEFUL)
             for thread in self._background_threads:
                 thread.stop()
             # This process is going to be replaced, so tell the supervisor that it can
@@ -461,12 +464,10 @@ class WorkerLoop:
             self._check_held_jobs()
             self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
 
-    def _wait_for_running_jobs(self) -> None:
-        """Wait for running jobs until the shutdown timeout or an immediate shutdown."""
+    def _wait_for_running_jobs(self, until: StopLevel = StopLevel.IMMEDIATE) -> None:
+        """Wait for running jobs until the shutdown timeout or a stop of the given level."""
         detector = DeadlockDetector()
-        while (
-            len(self._held_runs) and self._stop_state.level is not StopLevel.IMMEDIATE
-        ):
+        while len(self._held_runs) and self._stop_state.level < until:
             if (
                 self._stop_state.is_requested
                 and not self._held_runs.has_work_to_finish()

@@ -189,15 +189,14 @@ class ChildPool:
         self._slots = [ChildSlot(n, quota) for n, quota in enumerate(quotas, 1)]
         self._isolated_job_slot: ChildSlot | None = None
         self._was_isolated_child_unused = False
-        if options.stop_after is None:
+        if options.stop_after is None and not options.has_one_job_per_process:
             self._isolated_job_slot = ChildSlot(
                 options.processes + 1, None, is_for_isolated_jobs=True
             )
             self._slots.append(self._isolated_job_slot)
         else:
-            # With --stop-after, there is no extra child for jobs that must run alone,
-            # because its jobs wouldn't count towards the limit. The regular children
-            # run such jobs between their other jobs.
+            # An extra child for jobs that must run alone would exceed --stop-after or
+            # --processes. The regular children run such jobs between their other jobs.
             self._options = replace(options, suspects="between")
 
     def get_running_children(self) -> list[tuple[ChildSlot, ChildProcess]]:

@@ -317,6 +317,7 @@ class Supervisor:
         if not (
             self.stop.is_requested
             or slot.is_for_isolated_jobs
+            or self._options.has_one_job_per_process
             or slot.remaining_job_quota is not None
         ):
             slot.replace_child()
@@ -389,7 +390,7 @@ class Supervisor:
                 clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
             )
             child.send({"do": "stop", "why": "the code has changed"})
-            if not slot.is_for_isolated_jobs:
+            if not (slot.is_for_isolated_jobs or self._options.has_one_job_per_process):
                 slot.replace_child()
 
     def _on_child_exit(self, child: ChildProcess) -> None:
