@@ -1,6 +1,7 @@
 """Functions for apps that extend the queue, such as the Celery bridge."""
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import Any, Unpack
 
 from django.apps import apps
@@ -33,6 +34,7 @@ from django_leasequeue.workflows import resume_warnings
 __all__ = [
     "add_polling_task",
     "add_resume_warning",
+    "add_runjobs_wrapper",
     "add_schedule_poller",
     "add_setting",
     "call_after_commit",
@@ -48,6 +50,8 @@ __all__ = [
     "set_default",
     "will_commit",
 ]
+
+runjobs_wrappers: list[Callable[[], AbstractContextManager[object]]] = []
 
 
 def add_setting(name: str, default: Any, clean: Callable[[Any], Any]) -> None:
@@ -160,6 +164,11 @@ def add_resume_warning(message: str, select: Callable[[Any], Iterable[int]]) -> 
     to list after `message`. The admin translates the message.
     """
     resume_warnings.selectors_by_message[message] = select
+
+
+def add_runjobs_wrapper(wrapper: Callable[[], AbstractContextManager[object]]) -> None:
+    """Make the main process of `runjobs` run its worker inside `with wrapper():`."""
+    runjobs_wrappers.append(wrapper)
 
 
 def release_on_sigterm(context: JobContext, error: Exception) -> None:

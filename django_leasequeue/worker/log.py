@@ -210,6 +210,7 @@ def configure_logging(verbosity: int) -> Callable[[], None]:
     if package.hasHandlers():
         return undo.close
     handler = logging.StreamHandler()
+    handler.name = "leasequeue_fallback"  # The Celery bridge may replace this handler.
     handler.setFormatter(STDERR_FORMATTER)
     package.addHandler(handler)
     undo.callback(package.removeHandler, handler)

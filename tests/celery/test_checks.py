@@ -229,11 +229,11 @@ def start_up(**kwargs):
     [(start_up, False), (start_up, True), (partial(start_up), False)],
 )
 def test_w512_receiver_of_a_signal_that_is_not_sent(app, monkeypatch, receiver, retry):
-    for signal in (signals.worker_ready, signals.worker_process_init):
+    for signal in (signals.worker_init, signals.worker_ready):
         monkeypatch.setattr(signal, "receivers", [*signal.receivers])
         signal.connect(receiver, retry=retry)
     text = check("W512")
-    assert f"worker_ready is never sent, so nothing calls {__name__}.start_up." in text
+    assert f"worker_init is never sent, so nothing calls {__name__}.start_up." in text
     assert vars(signals).keys() > SENT_SIGNALS
 
 

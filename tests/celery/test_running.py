@@ -447,6 +447,7 @@ def test_warnings_go_to_stderr_unless_logging_is_configured(
         raise OSError("The worker reports this itself.")
 
     monkeypatch.setattr(logging.getLogger("celery"), "handlers", [])
+    monkeypatch.setattr(worker_signals, "_startup", None)
     if not is_configured:
         monkeypatch.setattr(logging.root, "handlers", [])
     for _ in range(2):

@@ -50,6 +50,7 @@ from django_leasequeue.contrib.celery.runs import (
     get_current_run,
     with_outcome,
 )
+from django_leasequeue.contrib.celery.worker_signals import restore_startup_context
 from django_leasequeue.exceptions import (
     JobRunAborted,
     JobSuspended,
@@ -77,6 +78,7 @@ def run_job(
     context: JobContext, name: str, args: list[Any], kwargs: dict[str, Any]
 ) -> Any:
     """Run a Celery task. Return the job's result, or raise to end the job otherwise."""
+    restore_startup_context()
     app = get_app()
     task = app.tasks.get(name)
     if task is None:

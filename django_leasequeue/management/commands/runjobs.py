@@ -24,6 +24,7 @@ from django_leasequeue.clock import to_seconds
 from django_leasequeue.conf import conf, get_raw_settings
 from django_leasequeue.db.transactions import is_same_database_in_subprocess
 from django_leasequeue.exceptions import JobNotRunnable
+from django_leasequeue.extensions import runjobs_wrappers
 from django_leasequeue.jobs.queues import (
     find_unknown_queues,
     format_task_queues,
@@ -254,12 +255,15 @@ class Command(StrictOptionsCommand):
             if is_drain
             else None
         )
-        # Close this thread's database connections. They would stay idle, since the
-        # supervisor runs its queries in a background thread.
-        close_connections_outside_atomic()
         worker = worker_class(options, progress)
         try:
-            still_running = worker.run()
+            with ExitStack() as stack:
+                for wrapper in runjobs_wrappers:
+                    stack.enter_context(wrapper())
+                # Close this thread's database connections. They would stay idle, since
+                # the supervisor runs its queries in a background thread.
+                close_connections_outside_atomic()
+                still_running = worker.run()
             if options.duration is not None and not is_drain:
                 logger.info(
                     "Runs: %s.", format_outcome_counts(progress.counts) or "none"

@@ -13,9 +13,12 @@ from django.core.checks import CheckMessage, Warning
 
 SENT_SIGNALS = frozenset(
     {
+        "after_setup_logger",
+        "after_setup_task_logger",
         "after_task_publish",
         "before_task_publish",
         "import_modules",
+        "setup_logging",
         "task_failure",
         "task_internal_error",
         "task_postrun",
@@ -27,24 +30,22 @@ SENT_SIGNALS = frozenset(
         "task_success",
         "worker_process_init",
         "worker_process_shutdown",
+        "worker_ready",
+        "worker_shutdown",
     }
 )
 _OWN_MODULES = ("celery.", "django_leasequeue.")
-_STARTUP_HINT = "Use worker_process_init, which each process that runs jobs sends."
-_SHUTDOWN_HINT = "Use worker_process_shutdown, which each process that runs jobs sends."
-_LOGGING_HINT = "Workers use Django's LOGGING setting."
+_STARTUP_HINT = (
+    "Use worker_process_init to set up each process that runs jobs, as for Sentry, or "
+    "worker_ready for code that must run once."
+)
 _SIGNAL_HINTS = {
-    "after_setup_logger": _LOGGING_HINT,
-    "after_setup_task_logger": _LOGGING_HINT,
     "celeryd_after_setup": _STARTUP_HINT,
     "celeryd_init": _STARTUP_HINT,
     "heartbeat_sent": "For a liveness probe, use 'manage.py checkjobs --host'.",
-    "setup_logging": _LOGGING_HINT,
     "task_unknown": "The job of an unknown task fails, and stays in the admin.",
     "worker_init": _STARTUP_HINT,
-    "worker_ready": _STARTUP_HINT,
-    "worker_shutdown": _SHUTDOWN_HINT,
-    "worker_shutting_down": _SHUTDOWN_HINT,
+    "worker_shutting_down": "Use worker_shutdown, which is sent after the last task.",
 }
 
 
