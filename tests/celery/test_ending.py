@@ -11,13 +11,15 @@ from celery.exceptions import TimeLimitExceeded, TimeoutError
 from django.db import DataError, OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_leasequeue.contrib.celery import sending
+from django_leasequeue.contrib.celery import ending as hooks
 from django_leasequeue.models import Job
 from django_leasequeue.testing import simulate_crash, simulate_lost_lease
 from django_leasequeue.worker.run import outage_retry
+from django_leasequeue.worker.run.callbacks import CallbackThreadPool
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.celery.helpers import get_job, run_all
 from tests.celery.shop.tasks import add, echo, fail, total
+from tests.support.helpers import DEADLINE
 
 pytestmark = pytest.mark.django_db
 needs_commits = pytest.mark.django_db(transaction=True)
@@ -91,6 +93,18 @@ def test_errback_of_a_kill_at_the_hard_limit_survives_a_crash(celery_task):
     assert len(get_job(result).errors) == 2
 
 
+@needs_commits
+def test_errback_of_a_kill_by_an_earlier_releases_supervisor_is_sent():
+    result = add.apply_async((1, 1), link_error=echo.si("errback"))
+    job = Job.objects.claim_job(get_job(result).pk, uuid4(), "killed")
+    run = RunWithTimeout(job.token, job.id, 61, 0, None)
+    _, killed = TimedOutRun(run, 70).store_timeout_outcome("default")
+    threads = CallbackThreadPool(1, "default", lambda run: None)
+    threads.put(killed)
+    threads.close(DEADLINE)
+    assert (type(result.result), get_echoes()) == (TimeLimitExceeded, ["errback"])
+
+
 def test_errback_that_keeps_crashing_is_given_up():
     add.apply_async((1, 1), link_error=echo.si("errback"))
     Job.objects.update(recoveries=50, lost_alone=50)
@@ -110,12 +124,12 @@ def test_invalid_continuation_fails_the_task_and_sends_no_part_of_it():
 def test_continuation_that_the_database_rejects_fails_the_canvas(
     monkeypatch, rejected, is_chord
 ):
-    def reject(jobs, using, dispatch=sending.dispatch_prepared):
+    def reject(jobs, using, dispatch=hooks.dispatch_prepared):
         if {job.values["task"] for job in jobs} & {task.name for task in rejected}:
             raise DataError("too large")
         return dispatch(jobs, using)
 
-    monkeypatch.setattr(sending, "dispatch_prepared", reject)
+    monkeypatch.setattr(hooks, "dispatch_prepared", reject)
     first, errback = add.s(1, 1), echo.si("errback")
     if is_chord:
         result = chord([first], total.s().on_error(errback)).delay()

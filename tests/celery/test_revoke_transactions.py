@@ -12,7 +12,6 @@ from django.db import connection, connections, transaction
 
 from django_leasequeue.contrib.celery import control, database
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.models import Job
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo
 from tests.support.helpers import DEADLINE, run_together, together
@@ -191,15 +190,13 @@ def test_revoke_outlasts_another_that_is_rolled_back():
 
 
 def test_revoke_that_races_with_the_send_of_the_next_task_is_not_lost(app):
-    last, get_revocation = (add.s(1, 2) | echo.s()).delay(), control.get_revocation
+    last = (add.s(1, 2) | echo.s()).delay()
 
-    def revoke_after_the_check(message):
-        revocation = get_revocation(message)
-        if message.id == last.id and Job.objects.count() == 1:
-            Record.objects.put({f"revoked:{last.id}": {"terminate": False}}, 60)
-        return revocation
+    def revoke_after_the_check(messages):
+        Record.objects.put({f"revoked:{last.id}": {"terminate": False}}, 60)
+        return set()
 
-    with mock.patch.object(control, "get_revocation", revoke_after_the_check):
+    with mock.patch.object(control, "get_revoked_ids", revoke_after_the_check):
         assert (run_all(), last.state) == (["succeeded", "cancelled"], "REVOKED")
 
 

@@ -110,6 +110,7 @@ def test_task_options_are_documented():
         "definition_site",
         "framework_adapter",
         "sender",
+        "before_outcome",
         "uses_default_timeout",
     ):
         del options[name]

@@ -1,4 +1,4 @@
-"""Hooks in Celery that hold back what follows from a task's end, for the job's outcome."""
+"""Hold back what follows from a task's end, and store it with the job's outcome."""
 
 from collections.abc import Callable
 from functools import partial, wraps
@@ -7,14 +7,21 @@ from typing import Any
 from celery.app import trace
 from django.db import router
 
-from django_leasequeue.contrib.celery.database import get_jobs
+from django_leasequeue.contrib.celery import control, task_states
+from django_leasequeue.contrib.celery.database import (
+    allow_async_callers,
+    call_outside_transactions,
+    get_jobs,
+)
 from django_leasequeue.contrib.celery.runs import (
+    HeldSend,
     Run,
     Sends,
+    activate,
     get_current_run,
     with_outcome,
 )
-from django_leasequeue.extensions import retry_during_outage
+from django_leasequeue.extensions import dispatch_prepared, retry_during_outage
 
 
 class TraceInfo(trace.TraceInfo):
@@ -83,10 +90,8 @@ def _retry(run: Run, call: partial[Any]) -> Any:
 
 def _send_awaited(run: Run, wait: partial[Any]) -> Any:
     """Store the tasks that a handler waits for, since the outcome waits for the handler."""
-    from django_leasequeue.contrib.celery import sending
-
     results = getattr(wait.args[0], "results", wait.args[:1])
-    sending.store_awaited(run, {str(result.id) for result in results})
+    _store_awaited(run, {str(result.id) for result in results})
     return wait()
 
 
@@ -103,3 +108,32 @@ def _count_at_once(run: Run, count: partial[Any]) -> Any:
         return count()
     finally:
         run.sends = Sends.HELD
+
+
+@allow_async_callers
+def _store_awaited(run: Run, task_ids: set[str]) -> None:
+    """Store the held sends that lead to these tasks, without waiting for the outcome."""
+    for item in [*run.held]:
+        if isinstance(item, HeldSend) and task_ids & item.message.get_task_ids():
+            run.held.remove(item)
+            store_held(run, [item])
+
+
+def store_held(run: Run, held: list[HeldSend | Callable[[], object]]) -> None:
+    """Make held sends and writes. The worker repeats this after a rollback."""
+    sends = [item for item in held if isinstance(item, HeldSend)]
+    revoked = control.get_revoked_ids([item.message for item in sends])
+    # The outcome would overwrite the state of a revoked retry. Its own run discards it.
+    revoked.discard(run.message.id)
+    wanted = [item for item in sends if item.message.id not in revoked]
+    results = dispatch_prepared([item.job for item in wanted], get_jobs().db)
+    for sent, (job, outcome) in zip(wanted, results, strict=True):
+        if outcome != "added":
+            task_states.store_alias(sent.message.id, job.pk)
+    with activate(Run(run.context, run.message, "", sends=Sends.FORCED)):
+        for item in held:
+            if not isinstance(item, HeldSend):
+                item()
+    for message, queue, _ in sends:
+        if message.id in revoked:
+            call_outside_transactions(partial(control.announce_revoked, message, queue))

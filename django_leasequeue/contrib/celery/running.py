@@ -308,8 +308,6 @@ def finish_run(
     context: JobContext, failure: EndedRun | None
 ) -> Callable[[], None] | None:
     """Return the writes for a job's outcome. This is each counterpart's before_outcome."""
-    from django_leasequeue.contrib.celery import sending
-
     run = _runs.pop(context, None)
     if failure is not None and (
         run is None
@@ -319,7 +317,7 @@ def finish_run(
         )
     ):
         run = _report_failure(context, failure, run and run.timed_out_request)
-    return partial(sending.store_held, run, run.held) if run and run.held else None
+    return partial(ending.store_held, run, run.held) if run and run.held else None
 
 
 def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run | None:

@@ -39,13 +39,11 @@ from django_leasequeue.contrib.celery.runs import (
     HeldSend,
     Run,
     Sends,
-    activate,
     find_run,
     get_current_run,
 )
 from django_leasequeue.exceptions import JobRunAborted, UnknownTask
 from django_leasequeue.extensions import (
-    dispatch_prepared,
     get_setting,
     prepare_dispatch,
     retry_during_outage,
@@ -127,35 +125,6 @@ def _hold(run: Run, message: TaskMessage, queue: str) -> None:
 
     job = _convert(message, queue, _get_dispatch_options(message), prepare)
     run.held.append(HeldSend(message, queue, job))
-
-
-@allow_async_callers
-def store_awaited(run: Run, task_ids: set[str]) -> None:
-    """Store the held sends that lead to these tasks, without waiting for the outcome."""
-    for item in [*run.held]:
-        if isinstance(item, HeldSend) and task_ids & item.message.get_task_ids():
-            run.held.remove(item)
-            store_held(run, [item])
-
-
-def store_held(run: Run, held: list[HeldSend | Callable[[], object]]) -> None:
-    """Make held sends and writes. The worker repeats this after a rollback."""
-    sends = [item for item in held if isinstance(item, HeldSend)]
-    revoked = control.get_revoked_ids([item.message for item in sends])
-    # The outcome would overwrite the state of a revoked retry. Its own run discards it.
-    revoked.discard(run.message.id)
-    wanted = [item for item in sends if item.message.id not in revoked]
-    results = dispatch_prepared([item.job for item in wanted], get_jobs().db)
-    for sent, (job, outcome) in zip(wanted, results, strict=True):
-        if outcome != "added":
-            task_states.store_alias(sent.message.id, job.pk)
-    with activate(Run(run.context, run.message, "", sends=Sends.FORCED)):
-        for item in held:
-            if not isinstance(item, HeldSend):
-                item()
-    for message, queue, _ in sends:
-        if message.id in revoked:
-            call_outside_transactions(partial(control.announce_revoked, message, queue))
 
 
 def _is_retry_of_job(message: TaskMessage, queue: str, run: Run) -> bool:
