@@ -349,10 +349,7 @@ def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run
                     app.signature(message.args[1]), error
                 )
         elif isinstance(error, TimeLimitExceeded):
-            _announce_hard_limit(
-                request,
-                request.time_limits[0] or task.time_limit or app.conf.task_time_limit,
-            )
+            _announce_hard_limit(request, get_time_limits(task, request.time_limits)[0])
         elif is_lost and not (task.acks_late and task.reject_on_worker_lost):
             request.on_failure(_get_exception_info(error))
         else:
