@@ -420,7 +420,7 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
 
 def pop_deferred_failure(job: ClaimedJob, task: TaskOptions) -> Failed | None:
     """Return the timeout that a supervisor has left for this run to store, or None."""
-    errors: object = job.errors  # The column may have been edited by hand.
+    errors: Any = job.errors  # The column may have been edited by hand.
     for entry in errors if isinstance(errors, list) else ():
         if isinstance(entry, dict) and entry.pop("fails_round", None) == job.round:
             job.errors_text = json.dumps([one for one in errors if one is not entry])
