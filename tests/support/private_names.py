@@ -231,9 +231,10 @@ DOCUMENTED = {
 # Private names of Python's logging module, which tests/unit/test_interrupts.py covers.
 OF_LOGGING = {"_handlerList", "_lock"}
 # Private or undocumented names of Celery and kombu, which the bridge may use. tests/celery
-# covers them on both series of Celery.
+# covers them on the oldest and the newest Celery.
 OF_CELERY = {
     "app._fixups",
+    "app._tasks",
     "result._cache",
     "result._maybe_set_cache",
     "result._parents",

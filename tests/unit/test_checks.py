@@ -772,6 +772,8 @@ def test_each_check_id_has_a_test_named_after_it():
             ROOT / "tests/database/test_routing.py",
             ROOT / "tests/database/test_proxies.py",
             ROOT / "tests/database/test_schedule_checks.py",
+            ROOT / "tests/celery/test_django_celery_results.py",
+            ROOT / "tests/celery/test_second_app.py",
         )
     )
     assert [

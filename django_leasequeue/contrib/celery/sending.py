@@ -184,12 +184,11 @@ def _convert(
     dispatch: Callable[..., T],
 ) -> T:
     """Call `dispatch` with the task, arguments and options of the message's job."""
+    app = get_app()
     # Reading `tasks` finalizes the app, which then gets no more tasks from a second app.
-    if message.name not in get_app()._tasks:
+    if message.name not in app._tasks:
         import_module(registration.TASK_MODULE)
-    if not (
-        message.name in get_app().tasks or registration.has_counterpart(message.name)
-    ):
+    if not (message.name in app.tasks or registration.has_counterpart(message.name)):
         # As with any broker, the workers may know a task that this process doesn't.
         with suppress(UnknownTask):
             return _dispatch_converted_task(message, queue, options, dispatch)

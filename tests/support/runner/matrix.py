@@ -288,8 +288,8 @@ CELERY_VERSION_TESTS = _test_paths(
 )
 # constraints.txt pins the newest Celery. One part puts the oldest in front of it.
 OLDER_CELERY = "5.3.0"
-# kombu 5.3.0 doesn't work on Python 3.12 and later.
-OLDER_CELERY_PACKAGES = [f"celery=={OLDER_CELERY}", "billiard==4.1.0", "kombu==5.3.4"]
+# Its original billiard 4.1.0 and kombu 5.3.0 don't work on Python 3.13.
+OLDER_CELERY_PACKAGES = [f"celery=={OLDER_CELERY}", "billiard==4.2.1", "kombu==5.3.4"]
 OLDER_CELERY_PART = "older-celery"
 # django-celery-beat requires Django < 6.1, but works with it. So it is installed without
 # resolving its dependencies, which are listed here with django-celery-results.
