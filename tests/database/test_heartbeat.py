@@ -89,6 +89,17 @@ def test_row_is_deleted_when_worker_leaves():
     assert not Worker.objects.exists()
 
 
+def test_last_row_stays_until_its_process_is_replaced():
+    heartbeat = heartbeat_for("a")
+    heartbeat.write_heartbeat_if_due()
+    heartbeat.unregister("a")
+    heartbeat.write_heartbeat_if_due()
+    assert Worker.objects.live().exists()
+    heartbeat.register("b", 2, [])
+    heartbeat.write_heartbeat_if_due()
+    assert Worker.objects.get().name == "b"
+
+
 def test_new_worker_gets_row_immediately(time):
     heartbeat = heartbeat_for("a")
     heartbeat.write_heartbeat_if_due()

@@ -102,7 +102,7 @@ class Heartbeat:
             self.next_heartbeat_at = 0.0
 
     def unregister(self, name: str) -> None:
-        """Remove a worker. The next heartbeat deletes its row, unless it has stalled."""
+        """Remove a worker. A later heartbeat deletes its row, unless it has stalled."""
         with self._lock:
             if (
                 self._running_workers.pop(name, None) is not None
@@ -135,9 +135,6 @@ class Heartbeat:
             stalled = {name: running.pop(name) for name in self._stalled_worker_names}
         self._mark_workers_stalled(stalled)
         workers, now = self._get_worker_queryset(), db.DatabaseNow()
-        if exited:
-            _delete_workers(workers.filter(name__in=exited))
-            self._exited_worker_names -= exited
         own_rows = workers.filter(name__in=running)
         usage = _build_usage_updates(running)
         # Rows are missing on the first heartbeat, or if someone deleted them manually.
@@ -149,6 +146,11 @@ class Heartbeat:
             )
             for name in running.keys() - set(own_rows.values_list("name", flat=True)):
                 self._insert_worker_row(name, running[name])
+        # Keep the last row until its process is replaced, or health checks would fail
+        # in between. If no successor starts, the row goes silent.
+        if exited and (running or stalled):
+            _delete_workers(workers.filter(name__in=exited))
+            self._exited_worker_names -= exited
 
     def close(self) -> bool:
         """Delete the Worker rows, and return whether the database was available.
