@@ -2,19 +2,23 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from django.apps import apps
-from django.db import connections
+from django.db import connections, router
 from django.db.models import QuerySet
 
 from django_leasequeue import routing
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
+from django_leasequeue.db.bounded_reads import (
+    count_up_to_limit,
+    get_pending_index_ranges,
+)
 from django_leasequeue.hooks import BeforeOutcome
 from django_leasequeue.jobs import deferred_writes, dispatch, immediate
 from django_leasequeue.logs import current_job
-from django_leasequeue.managers import Dispatch
+from django_leasequeue.managers import Dispatch, JobQuerySet
 from django_leasequeue.private_api.transactions import (
     is_test_case_atomic_block,
     will_commit_on_exit,
@@ -31,6 +35,9 @@ from django_leasequeue.worker.run import sigterm
 from django_leasequeue.worker.run.outage_retry import retry_during_outage
 from django_leasequeue.workflows import resume_warnings
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 __all__ = [
     "add_polling_task",
     "add_resume_warning",
@@ -39,8 +46,11 @@ __all__ = [
     "add_setting",
     "call_after_commit",
     "check_queue_name",
+    "count_due_jobs",
     "dispatch_prepared",
     "expect_failure",
+    "find_delayed_jobs",
+    "get_redacted_arguments",
     "get_setting",
     "is_storable_result",
     "prepare_dispatch",
@@ -137,6 +147,40 @@ def expect_failure() -> None:
     """Log the failure of the running job at INFO instead of ERROR."""
     if (job := current_job.get()) is not None:
         job.is_failure_expected = True
+
+
+def count_due_jobs(queue: str, limit: int) -> int:
+    """Count a queue's due jobs up to `limit`, except those that wait for other jobs."""
+    jobs = _get_jobs().due().filter(queue=queue)
+    counts = (
+        sum(count_up_to_limit(jobs, index, ranges, limit))
+        for index, ranges in get_pending_index_ranges([queue]).items()
+    )
+    return min(sum(counts), limit)
+
+
+def find_delayed_jobs(limit: int) -> list["Job"]:
+    """Return up to `limit` jobs that aren't due yet, without reading the backlog."""
+    from django_leasequeue.monitoring.error_candidates import find_jobs_not_due
+
+    jobs = _get_jobs()
+    found = jobs.in_bulk(find_jobs_not_due(jobs, limit, None)).values()
+    return sorted(found, key=lambda job: job.run_at)[:limit]
+
+
+def _get_jobs() -> JobQuerySet:
+    # Apps may import this module before the models are loaded.
+    from django_leasequeue.models import Job
+
+    return Job.objects.using(router.db_for_write(Job))
+
+
+def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:
+    """Return a job's `args` and `kwargs` as the admin shows them."""
+    values = {"args": job.args, "kwargs": job.kwargs}
+    if redaction := registry.get_redaction(registry.find(job.task), **values):
+        values = redaction.redact_columns(values)
+    return values["args"], values["kwargs"]
 
 
 def add_polling_task(name: str) -> None:

@@ -85,7 +85,7 @@ def find_pending_jobs(
         jobs, limit, [] if queue is None else [queue]
     )
     if not is_complete:
-        ids.update(_find_jobs_not_due(jobs, limit, queue))
+        ids.update(find_jobs_not_due(jobs, limit, queue))
     # Leave out the jobs that have never run, which are most of a backlog.
     claimed = db.force_index(db.filter_by_ids(jobs, ids)).filter(claims__gt=0)
     if queue is not None:
@@ -108,7 +108,7 @@ def read_first_pending_ids(
     return ids, is_complete
 
 
-def _find_jobs_not_due(jobs: QuerySet[Job], limit: int, queue: str | None) -> list[int]:
+def find_jobs_not_due(jobs: QuerySet[Job], limit: int, queue: str | None) -> list[int]:
     """Return the pending jobs that become due next, which a backlog precedes in the index."""
     lanes = db.get_pending_lanes(jobs, None if queue is None else [queue])
     ids = []

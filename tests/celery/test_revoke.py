@@ -141,12 +141,11 @@ def test_purge_cancels_only_the_pending_celery_jobs(app):
 @pytest.mark.parametrize(
     "command",
     [
-        lambda control: control.ping(),
-        lambda control: control.inspect().active(),
+        lambda control: control.inspect().conf(),
         lambda control: control.rate_limit(add.name, "1/m"),
         lambda control: control.shutdown(),
     ],
-    ids=["ping", "inspect", "rate_limit", "shutdown"],
+    ids=["inspect", "rate_limit", "shutdown"],
 )
 def test_other_commands_raise(app, command):
     with pytest.raises((NotImplementedError, ImproperlyConfigured), match="manage"):

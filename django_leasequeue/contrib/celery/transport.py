@@ -1,16 +1,25 @@
-"""The kombu transport behind the broker URL `leasequeue://`. It only sends."""
+"""The kombu transport behind the broker URL `leasequeue://`. It delivers no tasks."""
 
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 from amqp.protocol import queue_declare_ok_t
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.functional import SimpleLazyObject
 from kombu import serialization
 from kombu.transport import virtual
 
-from django_leasequeue.contrib.celery import control, sending
+from django_leasequeue.contrib.celery import control, inspection, sending
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.database import allow_async_callers, get_jobs
+from django_leasequeue.contrib.celery.database import allow_async_callers
 from django_leasequeue.contrib.celery.messages import TaskMessage
+from django_leasequeue.extensions import count_due_jobs
+
+_MAX_QUEUE_LENGTH = 100_000
+# The replies to control commands, by the name of the caller's reply queue. kombu sends a
+# command on one connection, and collects the replies on another.
+_replies: dict[str, list[dict[str, Any]]] = {}
 
 
 class Channel(virtual.Channel):
@@ -37,10 +46,13 @@ class Channel(virtual.Channel):
             command: Any = serialization.loads(
                 message["body"], message["content-type"], message["content-encoding"]
             )
-            control.run_command(command["method"], command["arguments"])
-            if ticket := command.get("ticket"):
-                # With reply=True, kombu looks here before it consumes from the broker.
-                app.control.mailbox.unclaimed[ticket] = [{"leasequeue": {"ok": "done"}}]
+            if command["method"] in inspection.COMMANDS:
+                replies = inspection.get_replies(command)
+            else:
+                control.run_command(command["method"], command["arguments"])
+                replies = [{"leasequeue": {"ok": "done"}}]
+            if address := command.get("reply_to"):
+                _replies["{routing_key}.{exchange}".format_map(address)] = replies
         # Monitoring events are dropped, and a system check reports them.
         elif exchange != app.conf.event_exchange:
             raise ImproperlyConfigured(
@@ -72,26 +84,50 @@ class Channel(virtual.Channel):
     def queue_declare(
         self, queue: str | None = None, passive: bool = False, **kwargs: Any
     ) -> Any:
-        # Celery declares a queue before it sends to it. Only a passive declaration asks
-        # for the queue's length.
-        length = _count_pending_jobs(queue) if passive else 0
-        return queue_declare_ok_t(queue, length, 0)
+        @allow_async_callers
+        def count() -> Any:
+            # On Redis, delayed tasks don't count either, because workers hold them.
+            length = count_due_jobs(queue or "", _MAX_QUEUE_LENGTH)
+            return queue_declare_ok_t(queue, length, 0)
+
+        # Before a send, kombu's Queue declares itself in this way, and ignores the answer.
+        return (
+            SimpleLazyObject(count) if "nowait" in kwargs and not passive else count()
+        )
 
     def queue_purge(self, queue: str, **kwargs: Any) -> int:
         return control.purge(queue)
 
-    def basic_consume(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool = False,
+        callback: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        if queue not in _replies:
+            self.basic_get(queue)
+        self.connection.deliveries = [
+            partial(callback, self._build_reply(reply)) for reply in _replies.pop(queue)
+        ]
+
+    def _build_reply(self, reply: dict[str, Any]) -> Any:
+        # kombu passes raw data on unchanged, whichever serializers the app accepts.
+        properties = {"delivery_tag": None}
+        return self.prepare_message(
+            reply, 0, "application/data", "binary", {}, properties
+        )
+
+    def after_reply_message_received(self, queue: str) -> None:
+        routing_key, _, exchange = queue.partition(".")
+        self.queue_unbind(queue, exchange, routing_key)
+
+    def basic_get(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise ImproperlyConfigured(
             "Nothing can consume from leasequeue://. Run `manage.py runjobs` instead of "
             "`celery worker` and `celery beat`, and `manage.py jobs` to inspect it."
         )
-
-    basic_get = basic_consume
-
-
-@allow_async_callers
-def _count_pending_jobs(queue: str | None) -> int:
-    return get_jobs().filter(queue=queue, status="pending").count()
 
 
 class Transport(virtual.Transport):
@@ -99,6 +135,14 @@ class Transport(virtual.Transport):
 
     Channel = Channel
     driver_type = driver_name = "leasequeue"
+    deliveries: Sequence[Callable[[], None]] = ()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver the next reply. After the last one, time out without waiting."""
+        if not self.deliveries:
+            raise TimeoutError
+        deliver, *self.deliveries = self.deliveries
+        deliver()
 
     @property
     def default_connection_params(self) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from django_leasequeue.extensions import check_queue_name
 _HARMLESS_QUEUE_ARGUMENTS = {"x-max-priority", "x-queue-mode", "x-queue-type"}
 
 
-def _iter_send_options(app: Celery) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def iter_send_options(app: Celery) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield each place that sets options of apply_async(), and these options."""
     default_priority = app.conf.task_default_priority
     yield "task_default_priority", {"priority": default_priority}
@@ -41,7 +41,7 @@ def check_queues(app: Celery) -> Iterator[CheckMessage]:
     """Report queues that can't hold jobs, or that need more than direct or topic routing."""
     queues = {queue.name: queue for queue in app.amqp.queues.values()}
     owners = {app.conf.task_default_queue: "task_default_queue"}
-    for owner, options in _iter_send_options(app):
+    for owner, options in iter_send_options(app):
         if queue := options.get("queue"):
             owners.setdefault(getattr(queue, "name", queue), owner)
             if isinstance(queue, Queue):
@@ -82,7 +82,7 @@ def _check_queue_features(queue: Any) -> Iterator[CheckMessage]:
 def check_priorities(app: Celery) -> Iterator[CheckMessage]:
     """Warn about priorities that are out of range, or whose direction is only a guess."""
     users = []
-    for owner, options in _iter_send_options(app):
+    for owner, options in iter_send_options(app):
         if priority := options.get("priority"):
             users.append(owner)
             if not _is_in_range(priority):
