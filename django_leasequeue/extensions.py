@@ -16,7 +16,7 @@ from django_leasequeue.db.bounded_reads import (
     get_pending_index_ranges,
 )
 from django_leasequeue.hooks import BeforeOutcome
-from django_leasequeue.jobs import deferred_writes, dispatch, immediate
+from django_leasequeue.jobs import dispatch, immediate
 from django_leasequeue.logs import current_job
 from django_leasequeue.managers import Dispatch, JobQuerySet
 from django_leasequeue.private_api.transactions import (
@@ -44,7 +44,6 @@ __all__ = [
     "add_runjobs_wrapper",
     "add_schedule_poller",
     "add_setting",
-    "call_after_commit",
     "check_queue_name",
     "count_due_jobs",
     "dispatch_prepared",
@@ -226,14 +225,6 @@ def will_commit(using: str) -> bool:
     connection = connections[using]
     is_test = is_test_case_atomic_block(connection, 0)
     return will_commit_on_exit(connection) and not is_test
-
-
-def call_after_commit(function: Callable[[], object], using: str) -> None:
-    """Call the function after the commit, logging its errors, or now unless will_commit()."""
-    if will_commit(using):
-        deferred_writes.defer_call(function, using)
-    else:
-        function()
 
 
 def is_storable_result(value: Any) -> bool:

@@ -39,7 +39,7 @@ from django_leasequeue.private_api.transactions import (
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-JobWriteFunction = Callable[[set[int]], object]
+JobWriteFunction = Callable[[set[int]], None]
 # Gives each callback a sequence number, in the order in which the callbacks are created.
 _callback_sequence_numbers = count(1)
 
@@ -144,12 +144,6 @@ def defer_until_commit(
         )
     else:
         deferred()
-
-
-def defer_call(function: Callable[[], object], using: str) -> None:
-    """Call the function after the current atomic block commits, in order with the writes."""
-    # A write without ids would be skipped. No job has the id 0.
-    defer_until_commit(QuerySet(using=using), lambda _: function(), [0])
 
 
 def apply_deferred_writes(rows: QuerySet[Job], locked: Collection[int]) -> bool:

@@ -10,7 +10,6 @@ import pytest
 from celery import group, signals
 from django.db import connection, connections, transaction
 
-from django_leasequeue.contrib.celery import control, database
 from django_leasequeue.contrib.celery.models import Record
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo
@@ -20,26 +19,6 @@ pytestmark = pytest.mark.django_db(transaction=True)
 on_servers = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="SQLite has one writer at a time."
 )
-
-
-@pytest.fixture(autouse=True)
-def join_threads(transactional_db):
-    """Return a function that waits for the bridge's threads, as the test's end does."""
-    pools, create = [], database.ThreadPoolExecutor
-
-    def record(*args, **kwargs):
-        pools.append(create(*args, **kwargs))
-        return pools[-1]
-
-    def join():
-        for pool in pools:
-            pool.shutdown()
-        database._get_thread_pool.cache_clear()
-
-    join()
-    with mock.patch.object(database, "ThreadPoolExecutor", record):
-        yield join
-    join()
 
 
 def send_in_transaction(settings, value):
@@ -56,12 +35,11 @@ def rolled_back(using=None):
 def test_transaction_sees_its_revoke_and_receivers_follow_the_commit(app, receive):
     calls = receive(signals.task_revoked, lambda **_: connection.in_atomic_block)
     result = add.delay(1, 2)
-    with pytest.raises(ZeroDivisionError), transaction.atomic():
-        transaction.on_commit(lambda: 1 / 0)
+    with transaction.atomic():
         app.control.revoke([result.id, "later"])
         later = add.apply_async((1, 2), task_id="later")
-        assert (result.state, later.state, calls) == ("REVOKED", "REVOKED", [])
-    assert calls == [False, False]
+        assert (result.state, get_statuses(), calls) == ("REVOKED", ["cancelled"], [])
+    assert (later.state, calls) == ("REVOKED", [False, False])
     add.apply_async((1, 2), task_id="later")
     assert get_statuses() == ["cancelled"]
 
@@ -77,14 +55,14 @@ def test_rollback_of_a_savepoint_undoes_a_revoke_without_announcing_it(app, rece
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @on_servers
-def test_receivers_stay_out_of_a_transaction_on_another_database(receive, join_threads):
+def test_receivers_stay_out_of_a_transaction_on_another_database(receive):
     calls = receive(
         signals.task_revoked, lambda **_: connections["other"].in_atomic_block
     )
     with rolled_back("other"):
         add.delay(1, 2).revoke()
-    join_threads()
-    assert (calls, get_statuses()) == ([False], ["cancelled"])
+    run_all()
+    assert (calls, get_statuses()) == ([False], ["cancelled", "succeeded"])
 
 
 def test_error_of_another_backend_is_logged(app, configure, receive, caplog):
@@ -124,31 +102,26 @@ def test_queries_are_batched(app, receive, django_assert_max_num_queries, way):
 
 
 @on_servers
-def test_commands_outside_the_transaction_survive_a_rollback(
-    app, settings, receive, join_threads
-):
+def test_commands_outside_the_transaction_survive_a_rollback(app, settings, receive):
     send_in_transaction(settings, False)
     # The receiver needs a row that the caller has locked.
     row = Record.objects.filter(pk=Record.objects.create(key="order", value=0).pk)
     calls = receive(signals.task_revoked, lambda **_: row.update(value=1))
-    results = [add.delay(1, 2) for _ in range(7)]
+    locked, revoked, _ = (add.delay(1, 2) for _ in range(3))
     with rolled_back():
         row.update(value=2)
-        get_job(results[0]).cancel()
-        for result in results[:-1]:
-            result.revoke()
-        app.control.revoke(["later", "never"])
-        add.apply_async((1, 2), task_id="later")
-        assert (results[1].state, app.control.purge()) == ("REVOKED", 1)
-    join_threads()
-    assert (get_statuses(), calls) == (["cancelled"] * 7, [1] * 7)
+        get_job(locked).cancel()
+        app.control.revoke([locked.id, revoked.id, "never"])
+        assert (revoked.state, app.control.purge()) == ("REVOKED", 1)
+    run_all()
+    assert (get_statuses()[1:3], calls) == (["cancelled"] * 2, [1])
     assert app.AsyncResult("never").state == "REVOKED"
 
 
 @on_servers
 @pytest.mark.parametrize("in_transaction", [True, False])
 def test_revokes_in_opposite_order_do_not_deadlock(
-    app, settings, receive, join_threads, in_transaction
+    app, settings, receive, in_transaction
 ):
     send_in_transaction(settings, in_transaction)
     calls, barrier = receive(signals.task_revoked), threading.Barrier(2)
@@ -161,8 +134,8 @@ def test_revokes_in_opposite_order_do_not_deadlock(
             app.control.revoke(ids[1 - number])
 
     together(2, revoke)
-    join_threads()
-    assert (get_statuses(), len(calls)) == (["cancelled"] * 2, 2)
+    run_all()
+    assert (get_statuses()[:2], len(calls)) == (["cancelled"] * 2, 2)
 
 
 @on_servers
@@ -189,15 +162,24 @@ def test_revoke_outlasts_another_that_is_rolled_back():
     assert get_statuses() == ["cancelled"]
 
 
-def test_revoke_that_races_with_the_send_of_the_next_task_is_not_lost(app):
+@on_servers
+def test_revoke_before_the_commit_of_a_chains_next_task_is_not_lost(receive):
+    calls, seen = receive(signals.task_revoked), []
     last = (add.s(1, 2) | echo.s()).delay()
 
-    def revoke_after_the_check(messages):
-        Record.objects.put({f"revoked:{last.id}": {"terminate": False}}, 60)
-        return set()
+    def revoke():
+        last.revoke()
+        seen.append(get_statuses())
 
-    with mock.patch.object(control, "get_revoked_ids", revoke_after_the_check):
-        assert (run_all(), last.state) == (["succeeded", "cancelled"], "REVOKED")
+    def revoke_after_the_insert(execute, sql, params, *args):
+        result = execute(sql, params, *args)
+        if not seen and "INSERT" in sql and f"celery:{last.id}" in str(params):
+            run_together([revoke])
+        return result
+
+    with connection.execute_wrapper(revoke_after_the_insert):
+        assert run_all() == ["succeeded", "cancelled"]
+    assert (seen, last.state, len(calls)) == ([["running"]], "REVOKED", 1)
 
 
 def test_manual_retry_runs_a_revoked_task_of_a_canvas():

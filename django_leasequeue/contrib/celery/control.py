@@ -1,7 +1,9 @@
 """Carry out Celery's control commands, such as revoke, on the jobs' rows."""
 
+import os
 import signal
-from collections.abc import Callable, Iterable, Iterator
+import threading
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from importlib import import_module
 from itertools import islice
@@ -22,9 +24,9 @@ from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
     call_on_separate_connection,
-    call_outside_transactions,
+    find_open_transaction,
     get_jobs,
-    is_caller_in_transaction,
+    is_in_transaction,
     log_errors,
     reconnect_if_lost,
 )
@@ -37,7 +39,9 @@ from django_leasequeue.contrib.celery.messages import (
 from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
 from django_leasequeue.extensions import get_setting, will_commit
 from django_leasequeue.models import Job
+from django_leasequeue.worker.context import JobContext
 
+ANNOUNCER_TASK_NAME = "leasequeue_celery.announce_revoked"
 _UNFINISHED = ("pending", "running")
 
 
@@ -90,7 +94,13 @@ def get_revoked_ids(messages: list[TaskMessage]) -> set[str]:
 
 def _get_keys(message: TaskMessage) -> list[str]:
     stamps = message.headers.get("stamps") or {}
-    return [_get_id_key(message.id), *_get_stamp_keys(stamps)]
+    keys = [_get_id_key(message.id), *_get_stamp_keys(stamps)]
+    return [*keys, *map(_get_own_key, keys)] if is_in_transaction() else keys
+
+
+def _get_own_key(key: str) -> str:
+    """Return this thread's variant of a key, whose row no other transaction waits for."""
+    return f"{os.getpid()}:{threading.get_ident()}:{key}"
 
 
 def _needs_separate_connection() -> bool:
@@ -104,22 +114,39 @@ def _needs_separate_connection() -> bool:
 
 
 def _revoke(
-    keys: Iterable[str], find: Callable[[], Iterator[Job]], revocation: dict[str, Any]
+    keys: Collection[str],
+    find: Callable[[], Iterator[Job]],
+    revocation: dict[str, Any],
+    task_ids: Collection[str] = (),
 ) -> None:
-    """Record a revocation and cancel its jobs. No transaction waits for a lock here."""
-    if _needs_separate_connection():
-        return call_on_separate_connection(partial(_revoke, keys, find, revocation))
+    """Record a revocation and cancel its jobs.
 
-    def finish() -> None:
+    Waiting for a lock in a transaction could deadlock. A transaction therefore does only
+    the part that needs no wait, and the whole revoke follows its commit.
+    """
+
+    def revoke(may_wait: bool = True) -> None:
+        # The record stops retries, and tasks of a canvas that haven't been sent yet.
+        Record.objects.put(dict.fromkeys(keys, revocation), REVOKE_EXPIRES)
         statuses = _UNFINISHED if revocation["terminate"] else ("pending",)
-        _cancel(find(), statuses, may_wait=True)
-        Record.objects.delete_expired()
+        _announce(_cancel(find(), statuses, may_wait=may_wait), may_wait=may_wait)
+        _mark_unsent(task_ids)
+        if may_wait:
+            Record.objects.delete_expired()
 
-    # The record stops retries, and tasks of a canvas that haven't been sent yet.
-    Record.objects.put_on_commit(dict.fromkeys(keys, revocation), REVOKE_EXPIRES)
-    if is_caller_in_transaction():
-        _cancel(find(), ("pending",), may_wait=False)
-    return call_outside_transactions(finish)
+    alias = get_jobs().db
+    if not will_commit(alias):
+        revoke()
+        return
+    transaction.on_commit(revoke, alias, robust=True)
+    if _needs_separate_connection():
+        call_on_separate_connection(partial(revoke, may_wait=False))
+    else:
+        # These records stop the tasks that the transaction goes on to send.
+        own_keys = map(_get_own_key, keys)
+        Record.objects.put(dict.fromkeys(own_keys, revocation), REVOKE_EXPIRES)
+        cancelled = _cancel(find(), ("pending",), may_wait=False)
+        transaction.on_commit(lambda: _announce(cancelled), alias, robust=True)
 
 
 def _revoke_by_ids(task_ids: set[str], revocation: dict[str, Any]) -> None:
@@ -128,23 +155,19 @@ def _revoke_by_ids(task_ids: set[str], revocation: dict[str, Any]) -> None:
         while batch := list(islice(labels, BATCH_SIZE)):
             yield from get_jobs().filter(group__in=batch).order_by()
 
-    def mark_unsent() -> None:
-        backend = get_app().backend  # Each thread has its own.
-        if getattr(backend, "stores_states_on_jobs", False):
-            task_states.revoke_unsent(backend, task_ids)
-        elif not isinstance(backend, DisabledBackend):
-            with log_errors("Could not mark unsent tasks as revoked."):
-                for task_id in task_ids - task_states.find_jobs(task_ids).keys():
-                    if backend.get_state(task_id) == states.PENDING:
-                        backend.mark_as_revoked(task_id, "revoked")
+    _revoke([*map(_get_id_key, task_ids)], find, revocation, task_ids)
 
-    _revoke(map(_get_id_key, task_ids), find, revocation)
-    if _needs_separate_connection():
-        call_on_separate_connection(partial(call_outside_transactions, mark_unsent))
-    elif getattr(get_app().backend, "stores_states_on_jobs", False):
-        mark_unsent()  # This takes no lock, and lets the transaction see the states.
-    else:
-        call_outside_transactions(mark_unsent)
+
+def _mark_unsent(task_ids: Collection[str]) -> None:
+    backend = get_app().backend
+    unsent = {*task_ids} - task_states.find_jobs(task_ids).keys()
+    if getattr(backend, "stores_states_on_jobs", False):
+        task_states.revoke_unsent(backend, unsent)
+    elif not isinstance(backend, DisabledBackend):
+        with log_errors("Could not mark unsent tasks as revoked."):
+            for task_id in unsent:
+                if backend.get_state(task_id) == states.PENDING:
+                    backend.mark_as_revoked(task_id, "revoked")
 
 
 def _revoke_by_stamps(stamps: dict[str, Any], revocation: dict[str, Any]) -> None:
@@ -171,8 +194,10 @@ def _get_message(job: Job) -> TaskMessage:
         return TaskMessage.from_job(get_app(), job.task, task_id, fields)
 
 
-def _cancel(jobs: Iterator[Job], statuses: tuple[str, ...], *, may_wait: bool) -> None:
-    """Cancel the jobs that have these statuses. A running job is asked to stop."""
+def _cancel(
+    jobs: Iterator[Job], statuses: tuple[str, ...], *, may_wait: bool
+) -> list[Job]:
+    """Cancel and return the jobs with these statuses. Running jobs are only asked to stop."""
     found = {job.pk: job for job in jobs if not job.is_final}
     cancelled, remaining = set(), iter(sorted(found))
     while batch := list(islice(remaining, BATCH_SIZE)):
@@ -185,16 +210,26 @@ def _cancel(jobs: Iterator[Job], statuses: tuple[str, ...], *, may_wait: bool) -
                 busy = get_jobs().filter(pk__in=done.busy).order_by("pk")
                 list(busy.select_for_update().values_list("pk"))
                 cancelled |= rows.cancel().cancelled
+    return [found[pk] for pk in sorted(cancelled)]
 
-    def announce() -> None:
-        for pk in sorted(cancelled):
-            with log_errors("Could not report that job %s was revoked.", pk):
-                announce_revoked(
-                    _get_message(found[pk]), found[pk].queue, has_ended=True
-                )
 
-    if cancelled:
-        call_outside_transactions(announce)
+def _announce(jobs: list[Job], *, may_wait: bool = True) -> None:
+    """Announce cancelled jobs, or leave that to a worker while a transaction is open.
+
+    Receivers may close the transaction's connection, or wait for its locks.
+    """
+    if may_wait and not find_open_transaction():
+        for job in jobs:
+            with log_errors("Could not report that job %s was revoked.", job.pk):
+                announce_revoked(_get_message(job), job.queue, has_ended=True)
+    elif jobs:
+        job_ids = [job.pk for job in jobs]
+        get_jobs().dispatch(ANNOUNCER_TASK_NAME, [job_ids], queue=jobs[0].queue)
+
+
+def announce_jobs(context: JobContext, job_ids: list[int]) -> None:
+    """Announce the jobs that were revoked while their caller had a transaction open."""
+    _announce([*get_jobs().filter(status="cancelled").in_bulk(job_ids).values()])
 
 
 def announce_revoked(

@@ -16,7 +16,7 @@ from asgiref.sync import AsyncToSync
 from django.db import Error, close_old_connections, connections, router, transaction
 
 from django_leasequeue.contrib.celery.messages import TaskMessage
-from django_leasequeue.extensions import call_after_commit, will_commit
+from django_leasequeue.extensions import will_commit
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 
@@ -31,8 +31,6 @@ _MAX_THREADS = 4
 _MAX_WAIT_FOR_THREAD_SECONDS = 5.0
 # Overrides CELERY_SEND_IN_TRANSACTION where the transaction is the bridge's own.
 must_send_in_transaction = contextvars.ContextVar("in_transaction", default=False)
-# Whether another thread waits for this one while it has a transaction open.
-_blocks_transaction = contextvars.ContextVar("blocks_transaction", default=False)
 
 
 def get_jobs() -> JobQuerySet:
@@ -148,10 +146,9 @@ def _call_from_event_loop(function: Callable[[], T]) -> T:
     return call_on_separate_connection(function)
 
 
-def is_caller_in_transaction() -> bool:
-    """Return whether a transaction on any database waits for the current call."""
-    opened = connections.all(initialized_only=True)
-    return _blocks_transaction.get() or any(will_commit(each.alias) for each in opened)
+def find_open_transaction() -> str | None:
+    """Return the alias of any database on which this thread has yet to commit."""
+    return next(filter(will_commit, connections), None)
 
 
 @contextmanager
@@ -164,28 +161,18 @@ def log_errors(message: str, *args: object) -> Iterator[None]:
 
 
 def call_outside_transactions(function: Callable[[], object]) -> None:
-    """Call a function that may close connections, or wait for the caller's locks.
-
-    The call follows the commit on the jobs' database. If any other transaction is open
-    then, a background thread makes the call.
-    """
-
-    def call() -> None:
-        if is_caller_in_transaction():
-            logged = log_errors("A call in the background has failed.")(function)
-            _submit(logged, in_background=True)
-        else:
-            function()
-
-    call_after_commit(call, get_jobs().db)
+    """Call the function once this thread's transactions on all databases have committed."""
+    if alias := find_open_transaction():
+        transaction.on_commit(
+            lambda: call_outside_transactions(function), alias, robust=True
+        )
+    else:
+        function()
 
 
 def call_on_separate_connection(function: Callable[[], T]) -> T:
     """Call the function in another thread, outside the caller's transaction, and wait."""
-    return _submit(function, in_background=False).result()
 
-
-def _submit(function: Callable[[], T], *, in_background: bool) -> Future[T]:
     def call() -> T:
         # Treat the call like a request, so that CONN_MAX_AGE and health checks apply.
         close_old_connections()
@@ -195,13 +182,10 @@ def _submit(function: Callable[[], T], *, in_background: bool) -> Future[T]:
             close_old_connections()
 
     context = contextvars.copy_context()
-    is_blocking = not in_background and is_caller_in_transaction()
-    context.run(_blocks_transaction.set, is_blocking)
-    # Background calls have their own pool, since they may wait for a caller of the other.
-    return _get_thread_pool(os.getpid(), in_background).submit(context.run, call)
+    return _get_thread_pool(os.getpid()).submit(context.run, call).result()
 
 
 @cache
-def _get_thread_pool(pid: int, in_background: bool) -> ThreadPoolExecutor:
-    """Return a thread pool of a process. A forked process needs its own."""
+def _get_thread_pool(pid: int) -> ThreadPoolExecutor:
+    """Return the thread pool of a process. A forked process needs its own."""
     return ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="leasequeue-celery")

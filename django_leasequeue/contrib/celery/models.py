@@ -1,32 +1,16 @@
 """The table for Celery's data that belongs to no job."""
 
-import threading
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from functools import partial
 from hashlib import sha256
 from itertools import islice
 from typing import Any, ClassVar
-from weakref import WeakValueDictionary
 
 from django.db import connections, models, router
 
-from django_leasequeue.contrib.celery.database import (
-    is_in_transaction,
-    reconnect_if_lost,
-)
-from django_leasequeue.extensions import call_after_commit
+from django_leasequeue.contrib.celery.database import reconnect_if_lost
 
 BATCH_SIZE = 500
-
-
-class _Postponed(threading.local):
-    def __init__(self) -> None:
-        # An entry disappears when a commit or a rollback drops its on_commit() callback.
-        self.puts: WeakValueDictionary[str, partial[None]] = WeakValueDictionary()
-
-
-_postponed = _Postponed()
 
 
 def _hash_key(key: str) -> str:
@@ -62,13 +46,6 @@ class RecordManager(models.Manager["Record"]):
             unique_fields=["key"] if needs_target else [],
         )
 
-    def put_on_commit(self, values: dict[str, Any], seconds: float | None) -> None:
-        """Like put(), but lock no row in the transaction, which still sees the values."""
-        put = partial(self.put, values, seconds)
-        call_after_commit(put, self._get_rows().db)
-        for key in values:
-            _postponed.puts.setdefault(key, put)
-
     def get_values(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of those keys that exist and haven't expired."""
         values, now, remaining = {}, _get_timestamp(), iter(keys)
@@ -77,9 +54,6 @@ class RecordManager(models.Manager["Record"]):
             for key, value, expires in rows.values_list("key", "value", "expires"):
                 if expires is None or expires >= now:
                     values[batch[key]] = value
-            for key in batch.values():
-                if (put := _postponed.puts.get(key)) and is_in_transaction():
-                    values[key] = put.args[0][key]
         return values
 
     def get_value(self, key: str) -> Any:

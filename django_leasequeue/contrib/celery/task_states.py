@@ -171,15 +171,13 @@ def store_outside_run(backend: Any, task_id: str, state: State) -> None:
 
 
 def revoke_unsent(backend: Any, task_ids: Collection[str]) -> None:
-    """Store the state REVOKED for those PENDING tasks that have no job."""
-    found = backend.get_states({*task_ids} - find_jobs(task_ids).keys())
+    """Store the state REVOKED for those of the unsent tasks that are PENDING."""
+    found = backend.get_states(task_ids)
     pending = [id for id in found if found[id]["status"] == states.PENDING]
     if keys := [*map(_get_record_key, pending)]:
         job = Job(status="cancelled", finished_at=datetime.now(UTC))
         value = {"job": None, "state": encode(backend, _get_state_of_job(backend, job))}
-        Record.objects.put_on_commit(
-            dict.fromkeys(keys, value), backend.expires or None
-        )
+        Record.objects.put(dict.fromkeys(keys, value), backend.expires or None)
 
 
 def store_alias(task_id: str, job_id: int) -> None:

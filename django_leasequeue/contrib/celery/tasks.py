@@ -10,7 +10,7 @@ from django.conf import settings
 from django.template import engines
 from django.urls import get_resolver
 
-from django_leasequeue.contrib.celery import beat, registration
+from django_leasequeue.contrib.celery import beat, control, registration
 from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.conf import get_app
@@ -52,6 +52,13 @@ def register_celery_tasks() -> None:
         # A second run could send the task twice.
         max_attempts=1,
         max_recoveries=0,
+        manual=False,
+    )
+    register_task(
+        control.announce_jobs,
+        module=registration.TASK_MODULE,
+        name=control.ANNOUNCER_TASK_NAME,
+        queue=app.conf.task_default_queue,
         manual=False,
     )
 
