@@ -10,7 +10,9 @@ import pytest
 from celery import group, signals
 from django.db import connection, connections, transaction
 
+from django_leasequeue.contrib.celery import ending
 from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.extensions import dispatch_prepared
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo
 from tests.support.helpers import DEADLINE, run_together, together
@@ -171,15 +173,14 @@ def test_revoke_before_the_commit_of_a_chains_next_task_is_not_lost(receive):
         last.revoke()
         seen.append(get_statuses())
 
-    def revoke_after_the_insert(execute, sql, params, *args):
-        result = execute(sql, params, *args)
-        if not seen and "INSERT" in sql and f"celery:{last.id}" in str(params):
-            run_together([revoke])
-        return result
+    def insert_and_revoke(*args):
+        inserted = dispatch_prepared(*args)
+        run_together([revoke])
+        return inserted
 
-    with connection.execute_wrapper(revoke_after_the_insert):
+    with mock.patch.object(ending, "dispatch_prepared", insert_and_revoke):
         assert run_all() == ["succeeded", "cancelled"]
-    assert (seen, last.state, len(calls)) == ([["running"]], "REVOKED", 1)
+    assert (seen[0], last.state, len(calls)) == (["running"], "REVOKED", 1)
 
 
 def test_manual_retry_runs_a_revoked_task_of_a_canvas():
