@@ -477,8 +477,6 @@ class PipeToSupervisor:
             "deadline": deadline,
             "wait": None if wait is None else wait.total_seconds(),
         }
-        if task.before_outcome is not None:
-            message["defer_failure"] = True
         if job.thread_id is not None and (code := getattr(task.func, "__code__", None)):
             # This lets the supervisor find the task in a stack dump.
             message["thread"] = job.thread_id, code.co_filename, code.co_name

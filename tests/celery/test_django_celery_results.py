@@ -15,7 +15,8 @@ from django.db import connection
 from django.test import modify_settings
 
 from django_leasequeue.contrib.celery import limits
-from django_leasequeue.testing import run_jobs
+from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
 from tests.celery import fresh_app
 from tests.celery.fresh_app import load
 from tests.celery.helpers import run_all
@@ -98,6 +99,26 @@ def test_chord_saved_group_and_revoke(app, backend):
     run_all(through=30)
     assert (joined.result, revoked.state) == ([2, 4, 6], "REVOKED")
     assert app.GroupResult.restore(saved.id, app=app).get(timeout=1) == [3, 7]
+
+
+@pytest.mark.parametrize("simulate", [simulate_crash, simulate_lost_lease])
+@pytest.mark.parametrize("acks_late", [False, True])
+@pytest.mark.parametrize("divisor", [0, 1])
+def test_interrupted_task_counts_once_in_its_chord(app, simulate, acks_late, divisor):
+    @app.task(name="invert", shared=False, acks_late=acks_late)
+    def invert(number):
+        return 1 / number
+
+    @app.task(name="say", shared=False)
+    def say(word):
+        pass
+
+    header = [invert.s(divisor), invert.s(1).set(countdown=600)]
+    chord(header, say.si("body").on_error(say.si("errback"))).delay()
+    with simulate(after="run"):
+        run_all(through=3600)
+    sent = [job.args[0] for job in Job.objects.filter(task="say")]
+    assert sent == ["body" if divisor else "errback"]
 
 
 def test_cleanup_schedule_deletes_expired_rows(app, models):

@@ -1,17 +1,20 @@
 """Whatever follows from a task's end commits together with its job's outcome."""
 
 import logging
-from contextlib import suppress
+from datetime import timedelta
 from unittest import mock
 from uuid import uuid4
 
 import pytest
 from celery import Task, chord, group, signals
-from celery.exceptions import TimeLimitExceeded, TimeoutError
+from celery.exceptions import Ignore, TimeLimitExceeded
 from django.db import DataError, OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
+from django.utils.timezone import now
 
 from django_leasequeue.contrib.celery import ending as hooks
+from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.contrib.celery.runs import get_current_run
 from django_leasequeue.models import Job
 from django_leasequeue.testing import simulate_crash, simulate_lost_lease
 from django_leasequeue.worker.run import outage_retry
@@ -54,7 +57,7 @@ def test_only_the_run_that_is_stored_continues(celery_task, simulate, base, endi
     assert get_echoes() == ["errback" if ending == "raise" else "next"]
 
 
-def test_crashed_run_leaves_only_the_sends_of_its_body(celery_task):
+def test_crashed_run_leaves_only_the_sends_of_its_body_and_handlers(celery_task):
     @celery_task(on_failure=lambda *_: echo.delay("handler"))
     def work(is_nested=False):
         if not is_nested:
@@ -65,7 +68,19 @@ def test_crashed_run_leaves_only_the_sends_of_its_body(celery_task):
     (work.s() | echo.si("next")).delay()
     with simulate_crash():
         run_all()
-    assert get_echoes() == ["body"]
+    assert get_echoes() == ["body", "handler"]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_handler_of_a_body_that_lost_its_lease_sends_nothing(celery_task):
+    @celery_task(after_return=lambda *_: echo.delay("handler"))
+    def work():
+        get_current_run().context.lose("another worker has the job")
+        echo.delay("body")
+
+    work.apply_async(link_error=echo.si("errback"))
+    run_all()
+    assert get_echoes() == ["errback"]
 
 
 def test_errback_of_a_crash_commits_with_the_failure(receive):
@@ -78,23 +93,8 @@ def test_errback_of_a_crash_commits_with_the_failure(receive):
     assert (seen, get_echoes()) == ([("running", [])], ["errback"])
 
 
-def test_errback_of_a_kill_at_the_hard_limit_survives_a_crash(celery_task):
-    @celery_task(acks_late=True, time_limit=60)
-    def export():
-        pass
-
-    result = export.apply_async(link_error=echo.si("errback"))
-    job = Job.objects.claim_job(get_job(result).pk, uuid4(), "killed")
-    run = RunWithTimeout(job.token, job.id, 61, 0, None, defer_failure=True)
-    TimedOutRun(run, 70).store_timeout_outcome("default")
-    with simulate_crash():
-        assert run_all() == ["crashed", "failed", "succeeded"]
-    assert (type(result.result), get_echoes()) == (TimeLimitExceeded, ["errback"])
-    assert len(get_job(result).errors) == 2
-
-
 @needs_commits
-def test_errback_of_a_kill_by_an_earlier_releases_supervisor_is_sent():
+def test_errback_of_a_kill_at_the_hard_limit_is_sent():
     result = add.apply_async((1, 1), link_error=echo.si("errback"))
     job = Job.objects.claim_job(get_job(result).pk, uuid4(), "killed")
     run = RunWithTimeout(job.token, job.id, 61, 0, None)
@@ -203,22 +203,55 @@ def test_send_of_a_handler_follows_its_transaction(celery_task):
     assert get_echoes() == ["kept"]
 
 
-@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: group([one])])
-def test_task_that_a_handler_waits_for_is_stored_at_once(celery_task, wrap):
-    seen = []
+@pytest.mark.parametrize("error", [None, KeyError, Ignore])
+def test_handler_can_wait_for_its_send(configure, celery_task, receive, error):
+    configure(result_backend="cache+memory://")
 
-    def on_success(*args):
-        with suppress(TimeoutError):
-            wrap(echo.s("awaited")).delay().get(0.001, disable_sync_subtasks=False)
-        seen.extend(get_echoes())
-
-    @celery_task(on_success=on_success)
+    @celery_task()
     def work():
-        pass
+        if error:
+            raise error
+
+    def send(sender, **kwargs):
+        return sender.name == work.name and not get_job(echo.delay("awaited")).blocked
+
+    are_runnable = receive(signals.task_postrun, send)
+    work.delay()
+    run_all()
+    assert are_runnable == [True, False]
+
+
+@needs_commits
+def test_send_of_a_handler_waits_out_an_outage(celery_task, monkeypatch):
+    sleep, started = mock.Mock(), []
+    monkeypatch.setattr(outage_retry, "time", mock.Mock(sleep=sleep))
+
+    def refuse(execute, *args):
+        if started and sleep.call_count < 20:
+            raise OperationalError("down")
+        return execute(*args)
+
+    @celery_task(on_success=lambda *_: echo.delay("handler"))
+    def work():
+        started.append(True)
 
     (work.s() | echo.si("next")).delay()
-    run_all()
-    assert (seen, get_echoes()) == (["awaited"], ["awaited", "next"])
+    with connection.execute_wrapper(refuse):
+        run_all()
+    assert get_echoes() == ["handler", "next"]
+
+
+def test_body_that_an_earlier_release_may_have_sent_is_not_repeated(receive):
+    def record_unlock(**kwargs):
+        key = get_current_run().context.idempotency_key
+        Record.objects.put({f"chord-unlocked:{key}": True}, 60)
+
+    chord([add.s(1, 1)], echo.s().on_error(echo.si("errback"))).delay()
+    Job.objects.exclude(task=add.name).update(run_at=now() + timedelta(minutes=10))
+    run_all(through=0)
+    receive(signals.task_prerun, record_unlock)
+    with simulate_crash():
+        assert run_all(through=3600) == ["crashed", "failed"]
 
 
 def test_group_after_a_task_is_stored_in_bulk():

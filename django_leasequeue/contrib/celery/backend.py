@@ -23,7 +23,7 @@ from django_leasequeue.contrib.celery.database import (
     is_uncommitted,
 )
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import Sends, find_run, get_current_run
+from django_leasequeue.contrib.celery.runs import find_run, get_current_run
 from django_leasequeue.contrib.celery.task_states import State
 from django_leasequeue.exceptions import WaitInTransaction
 
@@ -84,7 +84,7 @@ class JobBackend(BaseBackend):
             task_states.store_in_run(self, run, meta)
             return
         run = get_current_run()
-        if run and run.sends is Sends.HELD and state in states.PROPAGATE_STATES:
+        if run and run.is_holding and state in states.PROPAGATE_STATES:
             # Celery and errbacks read the states of skipped tasks before the commit.
             run.known_states[str(task_id)] = {**meta, "task_id": task_id}
         allow_async_callers(task_states.store_outside_run)(self, str(task_id), meta)

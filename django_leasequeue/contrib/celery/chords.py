@@ -16,7 +16,8 @@ from django_leasequeue.contrib.celery import chord_parts
 from django_leasequeue.contrib.celery.backend import uses_job_backend
 from django_leasequeue.contrib.celery.messages import UNLOCK_TASK_NAME
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import Run, Sends
+from django_leasequeue.contrib.celery.runs import Run
+from django_leasequeue.exceptions import WorkersLost
 from django_leasequeue.extensions import add_polling_task
 
 # The delay between polls stops doubling after this many, if it hasn't reached its limit.
@@ -37,7 +38,14 @@ def wait_for_header(run: Run, task: Any) -> None:
     The task itself would read the states one by one, and record a retry for each poll.
     """
     context, kwargs = run.context, run.message.kwargs
-    run.sends = Sends.HELD
+    # Workers of earlier releases store this record, and then send the body at once.
+    unlocked_key = f"chord-unlocked:{context.idempotency_key}"
+    if context.redelivered and Record.objects.get_value(unlocked_key):
+        run.is_reported = True  # The body may be running, so it must not be failed.
+        raise WorkersLost(
+            "An earlier run of this job was interrupted, and may have sent the chord's "
+            "body. Retry this job if the body is missing."
+        )
     header = _add_later_members(run, task.backend, kwargs["result"])
     if header is not None:
         kwargs["result"] = header

@@ -45,7 +45,6 @@ from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import (
     Run,
-    Sends,
     activate,
     get_current_run,
     with_outcome,
@@ -179,7 +178,7 @@ def _run_request(run: Run, task: Any) -> Any:
     """Run the task as Celery's prefork pool does, and return its return value."""
     context = run.context
     request = _build_request(task, run.message, context.queue, run)
-    sends, run.sends = run.sends, Sends.HELD
+    run.is_holding = True
     retry_during_outage(context, partial(_discard_if_revoked, run, request))
     if (
         context.redelivered
@@ -187,7 +186,8 @@ def _run_request(run: Run, task: Any) -> Any:
         and _continue_after_stored_success(request)
     ):
         return None
-    run.sends = sends
+    # This is the only task that advances a canvas from within its body.
+    run.is_holding = chords.is_unlock_task(task)
     signals.task_received.send(sender=None, request=request)
     request.on_accepted(os.getpid(), clock.now())
     tracer = _get_tracer(get_app(), task)
@@ -201,7 +201,7 @@ def _run_request(run: Run, task: Any) -> Any:
         _end_at_hard_limit(run, request, hard_limit)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
-        run.sends, run.held = Sends.HELD, []
+        run.abort_body()
         control.announce_revoked(run.message, context.queue, terminated=True)
         raise Cancel("It was revoked with terminate=True.") from None
     except (SystemExit, KeyboardInterrupt) as error:
@@ -221,6 +221,7 @@ def _run_request(run: Run, task: Any) -> Any:
         request.on_success((0, text, seconds))
     else:
         request.on_failure(value, return_ok=True)
+    run.is_holding = True  # The handlers have returned.
     if run.retry is not None:
         send_retry, due_at = run.retry
         if info is not None and info.state == states.RETRY:
@@ -309,15 +310,13 @@ def finish_run(
 ) -> Callable[[], None] | None:
     """Return the writes for a job's outcome. This is each counterpart's before_outcome."""
     run = _runs.pop(context, None)
-    if failure is not None and (
-        run is None
-        or not run.is_reported
-        or (failure.error or {})["exception_class"].endswith(
-            TransactionLeftOpen.__name__
-        )
-    ):
-        run = _report_failure(context, failure, run and run.timed_out_request)
-    return partial(ending.store_held, run, run.held) if run and run.held else None
+    if failure is not None:
+        # The worker fails such a job after Celery has reported the task's success.
+        error_class = (failure.error or {})["exception_class"]
+        is_overruled = error_class.endswith(TransactionLeftOpen.__name__)
+        if run is None or not run.is_reported or is_overruled:
+            run = _report_failure(context, failure, run and run.timed_out_request)
+    return partial(ending.store_held, run) if run and run.held else None
 
 
 def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run | None:
@@ -334,7 +333,7 @@ def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run
     error = task.backend.exception_to_python(task_states.to_result(task.backend, entry))
     ending.adapt_backend(task.backend)
     # Without a fingerprint, a retry becomes a new job.
-    run = Run(context, message, "", sends=Sends.HELD)
+    run = Run(context, message, "", is_holding=True, retries_sends=True)
     with activate(run), log_errors("Could not report that task %s failed.", message.id):
         is_lost = isinstance(error, WorkerLostError)
         if (
@@ -361,6 +360,7 @@ def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run
                 store_result=request.store_errors,
             )
             _send_task_failure(request, error)
+        run.is_holding = True  # The handlers have returned.
         task_states.report_end_of_run(run, task, "failed")
     return run
 
@@ -370,11 +370,8 @@ def _continue_after_stored_success(request: Request) -> bool:
 
     Celery would assume that the run has sent the next tasks, but it only held them.
     """
-    backend, app, task = (
-        request.task.backend,
-        request.app,
-        Context(request.request_dict),
-    )
+    backend, app = request.task.backend, request.app
+    task = Context(request.request_dict)
     if isinstance(backend, JobBackend | DisabledBackend):
         return False
     state = backend.get_task_meta(request.id, cache=False)
@@ -393,12 +390,13 @@ def _continue_after_stored_success(request: Request) -> bool:
 def _end_at_hard_limit(run: Run, request: Request, hard_limit: float | None) -> None:
     """Requeue a task that has reached its hard limit, or prepare to report its failure."""
     task = request.task
-    run.sends, run.held = Sends.HELD, []
+    run.abort_body()
     if task.acks_late and not getattr(
         task, "acks_on_timeout", task.acks_on_failure_or_timeout
     ):
         run.is_reported = run.is_requeued = True
         request.on_timeout(False, hard_limit)
+        run.is_holding = True
         _raise_if_requeued(run)
     # The job's timeout would interrupt slow errbacks here, but not in finish_run().
     run.timed_out_request = request

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
-from enum import Enum, auto
 from functools import partial, wraps
 from typing import Any, NamedTuple, ParamSpec
 
@@ -13,16 +12,6 @@ from django_leasequeue.contrib.celery.messages import TaskMessage
 from django_leasequeue.worker.context import JobContext
 
 P = ParamSpec("P")
-
-
-class Sends(Enum):
-    """When the tasks that a run sends are stored."""
-
-    AT_ONCE = auto()
-    # With the job's outcome.
-    HELD = auto()
-    # At once on this thread's connection, despite an outage or a lost lease.
-    FORCED = auto()
 
 
 class HeldSend(NamedTuple):
@@ -48,11 +37,16 @@ class Run:
     # If the task has called self.retry(): a function that sends the retry as a separate
     # job instead, and the time at which the retry is due.
     retry: tuple[Callable[[], object], datetime | None] | None = None
-    sends: Sends = Sends.AT_ONCE
+    # Whether Celery is advancing the canvas, so that its sends and writes are held.
+    is_holding: bool = False
     # The sends and other writes that commit with the job's outcome.
     held: list[HeldSend | Callable[[], object]] = field(default_factory=list)
     # Those that the task's body has made, such as its replacement. None until it ends.
     held_by_body: list[HeldSend | Callable[[], object]] | None = None
+    # Whether sends that aren't held wait out an outage, and skip the check of the lease.
+    # Once the task has done its work, an error in a handler's send must not fail it.
+    retries_sends: bool = False
+    # Whether the body has been called. A further call is the task calling itself.
     has_started: bool = False
     # Whether Celery has handled the task's end.
     is_reported: bool = False
@@ -63,11 +57,20 @@ class Run:
     # The final states of other tasks that were read in advance, by Celery id.
     known_states: dict[str, dict[str, Any]] = field(default_factory=dict)
 
-    def end_body(self) -> None:
-        """Hold all further sends. If Celery revises the task's end, start over."""
+    def end_body(self, *, hold: bool = True) -> None:
+        """Record the task's end, and drop whatever was held for an earlier end.
+
+        Celery turns a success into a failure if it can't send the next task, for example.
+        """
         if self.held_by_body is None:
             self.held_by_body = self.held
-        self.sends, self.held = Sends.HELD, [*self.held_by_body]
+            self.retries_sends |= not self.context.lease_lost
+        self.is_holding, self.held = hold, [*self.held_by_body]
+
+    def abort_body(self) -> None:
+        """Like end_body(), for a task that was stopped. Its retry or replacement is void."""
+        self.held_by_body = []
+        self.end_body()
 
 
 _current_run: ContextVar[Run | None] = ContextVar("celery_run", default=None)
@@ -82,7 +85,7 @@ def activate(run: Run) -> Iterator[None]:
     try:
         yield
     finally:
-        run.sends = Sends.AT_ONCE  # For threads that outlive the task.
+        run.is_holding = False  # For threads that outlive the task.
         _runs_by_task_id.pop(run.message.id, None)
         _current_run.reset(token)
 
@@ -105,7 +108,7 @@ def with_outcome(write: Callable[P, object]) -> Callable[P, None]:
 
     @wraps(write)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
-        if (run := get_current_run()) is not None and run.sends is Sends.HELD:
+        if (run := get_current_run()) is not None and run.is_holding:
             run.held.append(partial(write, *args, **kwargs))
         else:
             write(*args, **kwargs)

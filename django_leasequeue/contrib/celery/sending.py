@@ -38,7 +38,6 @@ from django_leasequeue.contrib.celery.messages import (
 from django_leasequeue.contrib.celery.runs import (
     HeldSend,
     Run,
-    Sends,
     find_run,
     get_current_run,
 )
@@ -72,31 +71,32 @@ _PER_ATTEMPT_HEADERS = frozenset(
 def send(message: TaskMessage, queue: str) -> None:
     """Store the message as a job, unless it is revoked or a retry of the running job."""
     run = get_current_run()
-    if run is not None:
-        if run.sends is Sends.FORCED:
-            retry_during_outage(run.context, partial(_dispatch, message, queue))
-            return
-        # A handler's send belongs to the handler's transaction, if there is one.
-        if (
-            run.sends is Sends.HELD
-            and not (
-                will_commit(get_jobs().db) and get_setting("CELERY_SEND_IN_TRANSACTION")
-            )
-            and not _is_retry_of_job(message, queue, run)
-        ):
-            _hold(run, message, queue)
-            return
+    if run is None:
+        _send_now(message, queue)
+    elif _is_retry_of_job(message, queue, run):
+        run.retry = partial(_hold, run, message, queue), _get_time(message, "eta")
+    elif _belongs_to_outcome(message, run):
+        _hold(run, message, queue)
+    elif run.retries_sends:
+        retry_during_outage(run.context, partial(_send_now, message, queue))
+    elif (reason := run.context.lost_why) is not None:
         # Another worker may run the same job, and would send the same tasks.
-        if (reason := run.context.lost_why) is not None:
-            raise JobRunAborted(run.context.job_id, reason)
-        if _is_retry_of_job(message, queue, run):
-            run.retry = partial(_hold, run, message, queue), _get_time(message, "eta")
-            return
-        if run.message.id in message.get_task_ids():
-            # self.retry() and self.replace() raise an exception after their send. Inside
-            # atomic(), that would roll the send back and lose the task.
-            _hold(run, message, queue)
-            return
+        raise JobRunAborted(run.context.job_id, reason)
+    else:
+        _send_now(message, queue)
+
+
+def _belongs_to_outcome(message: TaskMessage, run: Run) -> bool:
+    """Return whether the message continues the run's canvas, or takes its task's place."""
+    if run.message.id in message.get_task_ids():
+        return True
+    # An errback that Celery calls directly may send in a transaction of its own.
+    return run.is_holding and not (
+        will_commit(get_jobs().db) and get_setting("CELERY_SEND_IN_TRANSACTION")
+    )
+
+
+def _send_now(message: TaskMessage, queue: str) -> None:
     if (manual := take_manual_send(message.name)) is not None:
         # Always use the caller's transaction, in which the admin records the dispatch.
         manual.dispatch = _dispatch(message, queue, manual.priority)
@@ -169,7 +169,8 @@ def _dispatch(
     if priority is not None:
         options["priority"] = priority
     if (run := get_current_run()) is not None and run.has_announced_outcome:
-        # A task from a handler's transaction may read the result of the running task.
+        # A handler's task may read the result of the running task, which is only stored
+        # when its job has finished.
         options.update(after=run.context.job_id, even_if_failed=True)
     job, outcome = dispatch = _convert(message, queue, options, get_jobs().dispatch)
     if outcome != "added":

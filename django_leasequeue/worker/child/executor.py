@@ -20,7 +20,7 @@ from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
-from django_leasequeue.outcomes import Cancelled, Outcome, Released
+from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Released
 from django_leasequeue.steps.run.store import StepStore
 from django_leasequeue.tasks import registry
 from django_leasequeue.thread_usage import ThreadUsage
@@ -409,11 +409,12 @@ class Executor:
                 begin = partial(self._before_task, run)
                 outcome, settled = runner.run_task(run.job, run.context, begin), None
                 if run.task is not None and run.task.before_outcome is not None:
-                    # A crash in the hook must count, even if the task wasn't called.
-                    assert run.job_table_index is not None
-                    self._supervisor_link.report_job_started(
-                        run.job, run.job_table_index
-                    )
+                    if isinstance(outcome, Failed):
+                        # A crash in the hook must count, even if the task wasn't called.
+                        assert run.job_table_index is not None
+                        self._supervisor_link.report_job_started(
+                            run.job, run.job_table_index
+                        )
                     outcome, settled = outcome_writes.store_with_writes(
                         run, outcome, self._database
                     )

@@ -230,7 +230,7 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
                 else nullcontext()
             ):
                 if isinstance(run, KilledRun):
-                    # An earlier release's supervisor fails a job without the hook.
+                    # The supervisor has stored this outcome, and can't call the hook.
                     call_before_outcome(ended, ended.stored_outcome, is_stored=True)
                 run_callbacks(
                     ended.job, ended.task, ended.stored_outcome, self._database

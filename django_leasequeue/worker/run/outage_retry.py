@@ -38,6 +38,7 @@ def retry_during_outage(context: JobContext, function: Callable[[], T]) -> T:
 
 
 def _is_temporary(error: Error, using: str) -> bool:
+    """Return whether a conflict or an outage explains the error. This may reconnect."""
     connection = connections[using]
     if db.is_transient(error, connection):
         return True

@@ -25,7 +25,6 @@ exception group contains an exception such as Retry or Cancel, the rule for that
 exception applies. Otherwise a group is retried only if each of its members would be.
 """
 
-import json
 from asyncio import CancelledError
 from collections.abc import Iterator
 from dataclasses import replace
@@ -416,17 +415,6 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
     if error_list.count_consecutive_errors(job.errors, entry) < MAX_UNKNOWN_TASK_TRIES:
         return RetryLater(UNKNOWN_TASK_RETRY_DELAY, entry, counted=False)
     return replace(permanent_failure_outcome(job, error, counted=False), error=entry)
-
-
-def pop_deferred_failure(job: ClaimedJob, task: TaskOptions) -> Failed | None:
-    """Return the timeout that a supervisor has left for this run to store, or None."""
-    errors: Any = job.errors  # The column may have been edited by hand.
-    for entry in errors if isinstance(errors, list) else ():
-        if isinstance(entry, dict) and entry.pop("fails_round", None) == job.round:
-            job.errors_text = json.dumps([one for one in errors if one is not entry])
-            error = JobTimeout(task.get_timeout(job.queue, job.timeout))
-            return replace(permanent_failure_outcome(job, error), error=entry)
-    return None
 
 
 def too_many_crashes_outcome(job: ClaimedJob, limit: int) -> Failed:

@@ -45,11 +45,10 @@ def store_with_writes(
     if task is None or task.before_outcome is None:
         return outcome, None
     job.record_run_duration()
-    if (
-        job.lost_alone
-        > get_max_recoveries(job, task) + conf.max_recoveries(job.queue) + 1
-    ):
-        return outcome, None  # The hook itself keeps crashing the process.
+    # Once the task has used up its recoveries, the hook gets its own to report that.
+    max_crashes = get_max_recoveries(job, task) + 1 + conf.max_recoveries(job.queue)
+    if job.lost_alone > max_crashes:
+        return outcome, None
     # If the writes are rejected, the job fails, and the hook gets to report that.
     for _ in range(2):
         write = call_before_outcome(run, outcome)
@@ -72,6 +71,7 @@ def store_with_writes(
             text = ": the writes that belong to its outcome failed."
             log_job_message(logger.error, job, text, error=redact_error(job, error))
             if run.context.committed is not None:
+                # The error came from an on_commit() callback.
                 return outcome, SettleResult(SettleStatus.WRITTEN)
             if not isinstance(outcome, Failed):
                 outcome = permanent_failure_outcome(job, error)
@@ -81,6 +81,11 @@ def store_with_writes(
 def _commit(
     run: Run, outcome: Outcome, write: Callable[[], object], using: str
 ) -> SettleResult:
+    """Commit the writes and the outcome, or neither if the run no longer owns the job.
+
+    Unlike an atomic task, the writes can be repeated, so they are rolled back while the
+    job's row is locked. The lock's holder may be waiting for one of them.
+    """
     job, context, jobs = run.job, run.context, Job.objects.using(using)
     result, pause = SettleResult(SettleStatus.BUSY), 0.0
     if run.may_have_committed:

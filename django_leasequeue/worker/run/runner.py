@@ -48,7 +48,6 @@ from django_leasequeue.worker.run.outcome_rules import (
     get_outcome_for_exception,
     get_outcome_for_return_value,
     open_transaction_outcome,
-    pop_deferred_failure,
     strip_traceback_locals,
     too_many_crashes_outcome,
     unknown_task_outcome,
@@ -140,8 +139,6 @@ def prepare_task_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcom
         task = registry.get_for_job(job.task, job.trace_context)
     except UnknownTask as error:
         return unknown_task_outcome(job, error)
-    if job.redelivered and (failure := pop_deferred_failure(job, task)):
-        return failure
     if job.recoveries or job.lost_alone:
         limit = get_max_recoveries(job, task)
         # Fail a job that keeps crashing its workers. A crash only counts if no other

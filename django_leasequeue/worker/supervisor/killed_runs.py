@@ -85,8 +85,6 @@ class RunWithTimeout:
     # Where the task was at its deadline, and its log as keys for the error's entry.
     stack: tuple[FrameLocation, ...] = ()
     log: dict[str, Any] = field(default_factory=dict)
-    # Whether a child has to store the failure, since the task has a before_outcome hook.
-    defer_failure: bool = False
 
     @classmethod
     def from_message(cls, report: dict[str, Any]) -> "RunWithTimeout":
@@ -102,7 +100,6 @@ class RunWithTimeout:
             postponed,
             tuple(Session(alias, pk, server) for (alias, pk), server in sessions),
             thread=TaskThread(*report["thread"]) if "thread" in report else None,
-            defer_failure=report.get("defer_failure", False),
         )
 
     def with_overdue_report(self, report: dict[str, Any]) -> "RunWithTimeout":
@@ -164,9 +161,7 @@ class TimedOutRun:
         if settled.write_status is not SettleStatus.WRITTEN:
             return settled.write_status, None
         ended_as, outcome = outcome, Cancelled() if settled.cancelled else outcome
-        # A deferred failure is no retry. The child that stores the failure logs it.
-        if not isinstance(outcome, RetryLater) or outcome.counted:
-            log_outcome(job, outcome, self.elapsed_seconds, ended_as)
+        log_outcome(job, outcome, self.elapsed_seconds, ended_as)
         stats = run_counts.RunStats()
         stats.record_run(OUTCOME_NAMES[type(outcome)], None, self.elapsed_seconds)
         # Ignore errors in saving the statistics: the outcome is stored, so the job's
@@ -212,11 +207,7 @@ class TimedOutRun:
         error.with_traceback(build_traceback(self.run.stack))
         if self.run.retry_delay_seconds is None:
             failed = permanent_failure_outcome(job, error)
-            entry = failed.error | self.run.log
-            if self.run.defer_failure:
-                entry["fails_round"] = job.round
-                return RetryLater(timedelta(0), entry, counted=False)
-            return replace(failed, error=entry)
+            return replace(failed, error=failed.error | self.run.log)
         wait = timedelta(seconds=self.run.retry_delay_seconds)
         return RetryLater(wait, build_error_entry(job, error) | self.run.log)
 
