@@ -2,6 +2,7 @@
 
 import logging
 import sys
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
@@ -451,7 +452,8 @@ def test_warnings_go_to_stderr_unless_logging_is_configured(
     if not is_configured:
         monkeypatch.setattr(logging.root, "handlers", [])
     for _ in range(2):
-        worker_signals.send_worker_process_init("worker")
+        # The call activates a time zone, which later tests must not inherit.
+        copy_context().run(worker_signals.send_worker_process_init, "worker")
     export.delay()
     run_all()
 
