@@ -75,6 +75,16 @@ def test_due_row_is_sent_and_saved(create_row, models, poll, requests):
     assert poll() == []
 
 
+def test_rows_without_use_tz(create_row, poll, settings):
+    settings.USE_TZ = settings.DJANGO_CELERY_BEAT_TZ_AWARE = False
+    row = create_row(last_run_at=(now() - DAY).replace(tzinfo=None))
+    create_row("new")
+    assert poll() == ["row"]
+    row.refresh_from_db()
+    row.save()
+    assert poll() == []
+
+
 def test_times_of_rows(create_row, models, poll):
     hour = now().astimezone(ZoneInfo("Asia/Tokyo")).hour
     for zone in ("Asia/Tokyo", "UTC"):
@@ -160,6 +170,7 @@ def test_copies_of_entries_count_and_disable_them(app, create_row, poll):
     run_jobs(schedules=True, through=1.5 * HOUR)
     assert sorted(job.schedule for job in Job.objects.all()) == ["no row", "on"]
     assert [get_progress(on), get_progress(off)] == [(True, 1), (False, 0)]
+    assert "beat_schedule" in on.description
 
 
 def test_imported_rows_continue_where_their_schedules_were(create_row, poll, settings):
@@ -190,6 +201,24 @@ def test_checks_point_to_the_setting(create_row, settings):
     settings.LEASEQUEUE = settings.LEASEQUEUE | ON
     assert checks.check_celery_app() == []
     assert checks.check_celery_beat_rows(databases=["default"]) == []
+
+
+@pytest.mark.parametrize("module", ["django_celery_beat.schedulers", "tenants"])
+def test_only_a_custom_scheduler_is_reported(app, settings, module):
+    settings.LEASEQUEUE = settings.LEASEQUEUE | ON
+    app.conf.beat_scheduler = f"{module}:DatabaseScheduler"
+    ids = [message.id for message in checks.check_celery_app()]
+    assert ids == (["leasequeue.W517"] if module == "tenants" else [])
+
+
+def test_row_that_was_renamed_after_the_import_is_reported(create_row, settings):
+    row, _ = create_row("old"), create_row("kept")
+    run_import()
+    row.name = "new"
+    row.save()
+    settings.LEASEQUEUE = settings.LEASEQUEUE | ON
+    [warning] = checks.check_celery_beat_rows(databases=["default"])
+    assert warning.msg.endswith(": 'old'.")
 
 
 def test_setting_needs_the_app(settings):
@@ -245,6 +274,23 @@ def test_locked_row_does_not_delay_the_others(app, create_row):
         locked.save()
         in_threads(lambda: finish(RowPoller(app)))
     assert [get_progress(locked), get_progress(free)] == [(True, 0), (True, 1)]
+
+
+@commits
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
+def test_locked_copy_does_not_delay_its_entry(app, create_row, settings):
+    settings.LEASEQUEUE = settings.LEASEQUEUE | ON
+    app.conf.beat_schedule = {"row": {"task": "report", "schedule": 1}}
+    load()
+    row, scheduler = create_row(), Scheduler("default")
+
+    def fire():
+        scheduler.run_once()
+        return Job.objects.filter(schedule="row").exists()
+
+    with transaction.atomic():
+        row.save()
+        in_threads(lambda: eventually(fire))
 
 
 @commits

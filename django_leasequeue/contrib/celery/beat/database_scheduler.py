@@ -132,6 +132,7 @@ class RowPoller:
             if schedule.last_tick:
                 rows.record_runs(row, schedule.fired, schedule.last_tick)
             named.remove()
+            logger.info("The row %r has replaced its imported schedule.", row.name)
         elif schedule and schedule.enabled:
             raise ValueError("A schedule of this name exists, and takes precedence.")
 
@@ -140,5 +141,5 @@ class RowPoller:
 
         # Older versions of the library count from now, so a new row would never be due.
         if not row.last_run_at and not row.start_time:
-            row.last_run_at = row.date_changed
+            row.last_run_at = rows.to_row_time(row.date_changed)
         return ModelEntry(row, app=self.app)

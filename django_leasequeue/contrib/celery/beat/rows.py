@@ -36,11 +36,14 @@ def get_imported_names(schedules: QuerySet[Schedule]) -> set[str]:
     return {item.name for item in stored if beat.get_source(item) == beat.IMPORTED}
 
 
+def to_row_time(value: datetime) -> datetime:
+    """Convert an aware or local time for `last_run_at`, which is in UTC without USE_TZ."""
+    return value if settings.USE_TZ else value.astimezone(UTC).replace(tzinfo=None)
+
+
 def record_runs(row: Any, count: int, last_run_at: datetime) -> None:
     """Save a row as beat does after it has sent the task `count` times."""
-    row.last_run_at = (
-        last_run_at if settings.USE_TZ else timezone.make_naive(last_run_at, UTC)
-    )
+    row.last_run_at = to_row_time(last_run_at)
     row.total_run_count += count
     if row.one_off and count:
         row.enabled, row.total_run_count = False, 0

@@ -17,6 +17,9 @@ from django_leasequeue.models import Schedule
 from django_leasequeue.signals import before_schedule
 
 _NOT_DUE_PREFIX = "Not due. Waiting since "
+_COPY_DESCRIPTION = (
+    "While beat_schedule defines this task, only the field 'Enabled' has an effect."
+)
 
 
 def stop_beat(sender: Any, **kwargs: Any) -> None:
@@ -71,12 +74,14 @@ def _update_row(schedule: Schedule, tick: Any) -> None:
     if tick.decline_reason is not None:
         return
     named = rows.get_rows().select_related(None).filter(name=schedule.name)
+    if named.filter(enabled=False).exists():
+        tick.decline("The task is disabled in django-celery-beat.")
+        return
     with transaction.atomic(using=named.db):
-        for row in named.select_for_update():
-            if row.enabled:
-                rows.record_runs(row, 1, tick.at)
-            else:
-                tick.decline("The task is disabled in django-celery-beat.")
+        # A locked row misses a count, since waiting would delay every schedule.
+        for row in named.select_for_update(skip_locked=True):
+            row.description = row.description or _COPY_DESCRIPTION
+            rows.record_runs(row, 1, tick.at)
 
 
 def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> None:

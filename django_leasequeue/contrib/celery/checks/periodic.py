@@ -63,11 +63,11 @@ def _is_known_task(name: str) -> bool:
 
 def check_scheduler(app: Celery) -> Iterator[CheckMessage]:
     """Warn if beat's entries may be stored elsewhere than in `beat_schedule`."""
-    if get_setting("CELERY_DATABASE_SCHEDULER"):
-        return
     scheduler = app.conf.beat_scheduler
     # This scheduler is often chosen on beat's command line, so the app is the only sign.
-    if apps.is_installed(rows.APP_NAME):
+    if apps.is_installed(rows.APP_NAME) and not get_setting(
+        "CELERY_DATABASE_SCHEDULER"
+    ):
         yield Warning(
             "Workers don't read the periodic tasks of django-celery-beat.",
             hint=_ROWS_HINT,
@@ -76,26 +76,36 @@ def check_scheduler(app: Celery) -> Iterator[CheckMessage]:
     elif scheduler and str(scheduler).replace(":", ".") not in (
         DEFAULTS["beat_scheduler"].replace(":", "."),
         "celery.beat.Scheduler",
+        "django_celery_beat.schedulers.DatabaseScheduler",
+        "django",  # The library's alias for its scheduler.
     ):
         yield Warning(
-            f"The beat_scheduler {scheduler!r} is not used. Only beat_schedule is read.",
+            f"The beat_scheduler {scheduler!r} is not used.",
             hint="Store other entries with Schedule.objects.put(), and remove the setting.",
             id="leasequeue.W517",
         )
 
 
 def check_rows(app: Celery, databases: Sequence[str]) -> Iterator[CheckMessage]:
-    """Warn about enabled rows of django-celery-beat that have no schedule."""
-    if get_setting("CELERY_DATABASE_SCHEDULER"):
-        return
+    """Warn about enabled rows of django-celery-beat that never run, or may run twice."""
     alias = router.db_for_write(Schedule)
     if not apps.is_installed(rows.APP_NAME) or alias not in databases:
         return
     try:
-        enabled_rows = list(rows.get_rows().filter(enabled=True))
+        enabled_rows = list(rows.get_rows().select_related(None).filter(enabled=True))
+        row_names = set(rows.get_rows().values_list("name", flat=True))
         known = rows.get_imported_names(Schedule.objects.using(alias))
     except DatabaseError:
         return  # `migrate` runs this check before it creates the tables.
+    if get_setting("CELERY_DATABASE_SCHEDULER"):
+        if orphans := sorted(known - row_names):
+            yield Warning(
+                "These imported schedules keep running, although their rows were renamed "
+                f"or deleted: {', '.join(map(repr, orphans))}.",
+                hint="Remove the schedule of each renamed row, or its task runs twice.",
+                id="leasequeue.W518",
+            )
+        return
     known |= rows.get_declared_names(app)
     names = [
         repr(row.name)
