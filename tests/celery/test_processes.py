@@ -11,6 +11,7 @@ import pytest
 from celery import signals
 from celery.app.log import Logging
 from celery.utils.nodenames import default_nodename
+from django.db import OperationalError, connection
 from django.utils import timezone
 
 from django_leasequeue.contrib.celery import worker_signals
@@ -47,6 +48,18 @@ def test_receivers_set_up_the_worker(celery_worker, arguments):
     assert re.findall(r"(.*)Job \d+ .* succeeded", output) == ["root: "] * 2
     assert re.findall(r"(\S+) .* has stopped: ", output) == ["root:"]
     assert "a secret" not in output
+
+
+def test_worker_ready_waits_for_the_database(receive, monkeypatch):
+    monkeypatch.setattr(worker_signals, "_set_up_logging", mock.Mock())
+    monkeypatch.setattr(worker_signals, "time", mock.Mock())
+    connect = mock.Mock(side_effect=[OperationalError, None])
+    attempts = receive(signals.worker_ready, lambda **kwargs: connect.call_count)
+    with (
+        mock.patch.object(connection, "ensure_connection", connect),
+        worker_signals._send_main_process_signals(),
+    ):
+        assert attempts == [2]
 
 
 def test_middleware_overrides_the_context_of_the_start(monkeypatch):

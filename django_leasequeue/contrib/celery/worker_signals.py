@@ -2,6 +2,7 @@
 
 import logging
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
@@ -10,11 +11,13 @@ from typing import Any
 from celery import signals
 from celery.utils.nodenames import default_nodename
 from django.conf import settings
+from django.db import OperationalError, connections, router
 from django.dispatch import receiver
 from django.utils import timezone, translation
 
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.extensions import add_runjobs_wrapper, get_setting
+from django_leasequeue.models import Job
 from django_leasequeue.signals import worker_started, worker_stopped
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s [%(process)d] %(message)s"
@@ -64,6 +67,8 @@ def _send_main_process_signals() -> Iterator[None]:
         yield
         return
     _set_up_logging()
+    if signals.worker_ready.has_listeners():
+        _wait_for_database()
     worker, _startup = _Worker(), _StartupContext()
     try:
         # As in Celery, no task starts before the receivers return. They may clear locks.
@@ -72,6 +77,16 @@ def _send_main_process_signals() -> Iterator[None]:
     finally:
         _startup = None
         signals.worker_shutdown.send(sender=worker)
+
+
+def _wait_for_database() -> None:
+    """Wait as Celery does for its broker, since receivers of worker_ready often send tasks."""
+    while True:
+        try:
+            connections[router.db_for_write(Job)].ensure_connection()
+            return
+        except OperationalError:
+            time.sleep(1)
 
 
 add_runjobs_wrapper(_send_main_process_signals)
