@@ -242,6 +242,7 @@ OF_CELERY = {
     "self._get_result_meta",
     "self._lookup",
     "signal.has_listeners",
+    "worker_ready.has_listeners",
     "signal.receivers",
     "value._dispatch_uid",
 }
