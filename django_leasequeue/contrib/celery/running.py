@@ -13,16 +13,12 @@ from typing import Any
 from uuid import UUID
 
 from billiard.einfo import ExceptionInfo
-from celery import VERSION as CELERY_VERSION
 from celery import Celery, signals, states
 from celery.app import trace
-from celery.app.task import Context
-from celery.backends.base import DisabledBackend
 from celery.exceptions import (
     Ignore,
     Reject,
     TimeLimitExceeded,
-    WorkerLostError,
 )
 from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import default_nodename
@@ -35,6 +31,7 @@ from django_leasequeue.contrib.celery import (
     chords,
     control,
     ending,
+    interrupted,
     limits,
     task_states,
 )
@@ -183,7 +180,7 @@ def _run_request(run: Run, task: Any) -> Any:
     if (
         context.redelivered
         and task.app.conf.worker_deduplicate_successful_tasks
-        and _continue_after_stored_success(request)
+        and interrupted.continue_after_stored_success(request)
     ):
         return None
     # This is the only task that advances a canvas from within its body.
@@ -321,7 +318,7 @@ def finish_run(
 
 def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run | None:
     """Have Celery call the errbacks for a failure that its tracer hasn't seen."""
-    app, entry = get_app(), ended.error or {}
+    app = get_app()
     if (task := app.tasks.get(ended.task)) is None:
         return None
     fields = JobFields(ended.args or [], ended.kwargs or {}, ended.meta or {})
@@ -330,61 +327,12 @@ def _report_failure(context: JobContext, ended: EndedRun, timed_out: Any) -> Run
     )
     message.headers["retries"] += ended.attempt - 1
     request = timed_out or _build_request(task, message, ended.queue)
-    error = task.backend.exception_to_python(task_states.to_result(task.backend, entry))
     ending.adapt_backend(task.backend)
     # Without a fingerprint, a retry becomes a new job.
     run = Run(context, message, "", is_holding=True, retries_sends=True)
     with activate(run), log_errors("Could not report that task %s failed.", message.id):
-        is_lost = isinstance(error, WorkerLostError)
-        if (
-            is_lost or isinstance(error, TimeLimitExceeded)
-        ) and _continue_after_stored_success(request):
-            return run
-        if chords.is_unlock_task(task):
-            try:
-                raise error  # Celery reads the traceback of the current exception.
-            except Exception:
-                task.backend.chord_error_from_stack(
-                    app.signature(message.args[1]), error
-                )
-        elif isinstance(error, TimeLimitExceeded):
-            _announce_hard_limit(request, get_time_limits(task, request.time_limits)[0])
-        elif is_lost and not (task.acks_late and task.reject_on_worker_lost):
-            request.on_failure(_get_exception_info(error))
-        else:
-            # on_failure() might requeue the task, but its job won't run again.
-            task.backend.mark_as_failure(
-                request.id,
-                error,
-                request=Context(request.request_dict),
-                store_result=request.store_errors,
-            )
-            _send_task_failure(request, error)
-        run.is_holding = True  # The handlers have returned.
-        task_states.report_end_of_run(run, task, "failed")
+        interrupted.report_failure(run, request, ended.error or {})
     return run
-
-
-def _continue_after_stored_success(request: Request) -> bool:
-    """Continue the canvas if another backend has a result from an interrupted run.
-
-    Celery would assume that the run has sent the next tasks, but it only held them.
-    """
-    backend, app = request.task.backend, request.app
-    task = Context(request.request_dict)
-    if isinstance(backend, JobBackend | DisabledBackend):
-        return False
-    state = backend.get_task_meta(request.id, cache=False)
-    if state["status"] != states.SUCCESS:
-        return False
-    args, ids = (state["result"],), {"parent_id": task.id, "root_id": task.root_id}
-    for callback in task.callbacks or ():
-        app.signature(callback).apply_async(args, **ids)
-    if task.chain:
-        app.signature(task.chain[-1]).apply_async(args, chain=task.chain[:-1], **ids)
-    if task.chord and ending.counts_chords_with_outcome(backend):
-        backend.on_chord_part_return(task, states.SUCCESS, *args)
-    return True
 
 
 def _end_at_hard_limit(run: Run, request: Request, hard_limit: float | None) -> None:
@@ -400,30 +348,3 @@ def _end_at_hard_limit(run: Run, request: Request, hard_limit: float | None) -> 
         _raise_if_requeued(run)
     # The job's timeout would interrupt slow errbacks here, but not in finish_run().
     run.timed_out_request = request
-
-
-def _announce_hard_limit(request: Request, hard_limit: float | None) -> None:
-    request.on_timeout(False, hard_limit)
-    if CELERY_VERSION < (5, 7):
-        # Older versions do this in on_failure(), which would call the errbacks again.
-        _send_task_failure(request, TimeLimitExceeded(hard_limit))
-
-
-def _send_task_failure(request: Request, error: Exception) -> None:
-    info = _get_exception_info(error)
-    signals.task_failure.send(
-        sender=request.task,
-        task_id=request.id,
-        exception=error,
-        args=request.args,
-        kwargs=request.kwargs,
-        traceback=info.traceback,
-        einfo=info,
-    )
-
-
-def _get_exception_info(error: Exception) -> ExceptionInfo:
-    try:
-        raise error
-    except Exception:
-        return ExceptionInfo()
