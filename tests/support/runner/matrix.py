@@ -275,16 +275,25 @@ PACKAGE_FILE_TESTS = _test_paths(
 # with other tests.
 CELERY_TESTS = "tests/celery"
 CELERY_SETTINGS = "tests.celery.settings"
-# The test that kills a worker in a chord. By default, PostgreSQL is the only server for it.
-CELERY_CRASH_TESTS = _test_paths("celery", "chord_crash")
+# The tests that kill a worker in a canvas. By default, PostgreSQL is their only server.
+CELERY_CRASH_TESTS = _test_paths("celery", "canvas_faults", "chord_crash")
 # The bridge's tests that depend on what a database stores, compares or rolls back. By
 # default, the others don't run on servers, since they only repeat these queries.
 CELERY_DATABASE_TESTS = _test_paths(
-    "celery", "results", "revoke", "sending", "serializers", "transactions"
+    "celery",
+    "beat_rows",
+    "ending",
+    "inspection",
+    "results",
+    "revoke",
+    "revoke_transactions",
+    "sending",
+    "serializers",
+    "transactions",
 )
 # The bridge's tests that depend most on the version of Celery.
 CELERY_VERSION_TESTS = _test_paths(
-    "celery", "limits", "retries", "running", "structure"
+    "celery", "ending", "inspection", "limits", "retries", "running", "structure"
 )
 # constraints.txt pins the newest Celery. One part puts the oldest in front of it.
 OLDER_CELERY = "5.3.0"
