@@ -12,6 +12,7 @@ from django.db import DataError, OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils.timezone import now
 
+from django_leasequeue import run_job
 from django_leasequeue.contrib.celery import ending as hooks
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import get_current_run
@@ -105,6 +106,22 @@ def test_errback_of_a_kill_at_the_hard_limit_is_sent():
     assert (type(result.result), get_echoes()) == (TimeLimitExceeded, ["errback"])
 
 
+@needs_commits
+def test_crash_in_the_task_that_collects_a_replacing_group_is_recovered(celery_task):
+    @celery_task(bind=True)
+    def work(self):
+        return self.replace(group(add.s(1, 1), add.s(2, 2)))
+
+    (work.s() | echo.s()).delay()
+    collector = Job.objects.filter(task="celery.accumulate")
+    while not collector.exists():
+        # The newest job comes first, so that the chord's header precedes its poll.
+        run_job(Job.objects.pending().latest("pk").pk)
+    with simulate_crash():
+        run_all()
+    assert get_echoes() == [[2, 4]]
+
+
 def test_errback_that_keeps_crashing_is_given_up():
     add.apply_async((1, 1), link_error=echo.si("errback"))
     Job.objects.update(recoveries=50, lost_alone=50)
@@ -165,7 +182,7 @@ def test_commit_without_a_reply_continues_once(
 
 
 @needs_commits
-def test_failure_in_a_chord_waits_out_an_outage(celery_task, monkeypatch):
+def test_failure_in_a_chord_waits_out_an_outage(celery_task, monkeypatch, caplog):
     sleep, started = mock.Mock(), []
     monkeypatch.setattr(outage_retry, "time", mock.Mock(sleep=sleep))
 
@@ -184,6 +201,7 @@ def test_failure_in_a_chord_waits_out_an_outage(celery_task, monkeypatch):
     with connection.execute_wrapper(refuse):
         run_all(through=30)
     assert (started, sleep.call_count, get_echoes()) == ([True], 20, ["errback"])
+    assert caplog.text.count("is waiting for its database") == 1
 
 
 @needs_commits

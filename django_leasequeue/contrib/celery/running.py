@@ -111,7 +111,9 @@ def run_job(
 
 def may_run_again(task: Any) -> bool:
     """Return whether a job of this Celery task is recovered after a crash."""
-    return task.acks_late or chords.is_unlock_task(task)
+    # celery.accumulate follows a group that replaces a task, and only returns its arguments.
+    is_repeatable = task.name == "celery.accumulate" or chords.is_unlock_task(task)
+    return task.acks_late or is_repeatable
 
 
 def _get_job_status(error: BaseException) -> str | None:

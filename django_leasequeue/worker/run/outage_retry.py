@@ -10,6 +10,7 @@ from django_leasequeue import db
 from django_leasequeue.db.transactions import accepts_writes
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.log import logger
 
 T = TypeVar("T")
 
@@ -21,7 +22,7 @@ _MAX_UNEXPLAINED_ERRORS = 5
 
 def retry_during_outage(context: JobContext, function: Callable[[], T]) -> T:
     """Call a function until the job's database is back, or raise JobRunAborted."""
-    pause, unexplained = _MIN_PAUSE_SECONDS, 0
+    pause, failures, unexplained = _MIN_PAUSE_SECONDS, 0, 0
     while True:
         try:
             return function()
@@ -33,6 +34,10 @@ def retry_during_outage(context: JobContext, function: Callable[[], T]) -> T:
                 raise
             if (reason := context.lost_why) is not None:
                 raise JobRunAborted(context.job_id, reason) from error
+            failures += 1
+            if failures == 2:  # A single conflict or stale connection is routine.
+                text = "Job %s is waiting for its database after %s."
+                logger.warning(text, context.job_id, type(error).__name__)
         time.sleep(pause)
         pause = min(pause * 2, _MAX_PAUSE_SECONDS)
 

@@ -28,11 +28,7 @@ from tests.tasks import _append, announce_then_wait
 # This environment variable holds the path of the test's Announcement.
 PATH_VARIABLE = "LEASEQUEUE_TEST_BREAKPOINTS"
 FOLLOWER_QUEUE = "followers"
-SETTINGS = {
-    "CELERY_IMPORTS": [__name__],
-    # Celery adds this follower to a group that replaces a task.
-    "CELERY_TASK_ROUTES": {"celery.accumulate": {"queue": FOLLOWER_QUEUE}},
-}
+SETTINGS = {"CELERY_IMPORTS": [__name__]}
 _JOB_INSERT = re.compile(r"INSERT\b[^(]*\bleasequeue_job\b")
 _thread = threading.local()
 _convert_error = DatabaseErrorWrapper.__exit__
