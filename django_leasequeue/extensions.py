@@ -11,14 +11,10 @@ from django.db.models import QuerySet
 from django_leasequeue import routing
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
-from django_leasequeue.db.bounded_reads import (
-    count_up_to_limit,
-    get_pending_index_ranges,
-)
 from django_leasequeue.hooks import BeforeOutcome
 from django_leasequeue.jobs import dispatch, immediate
 from django_leasequeue.logs import current_job
-from django_leasequeue.managers import Dispatch, JobQuerySet
+from django_leasequeue.managers import Dispatch
 from django_leasequeue.private_api.transactions import (
     is_test_case_atomic_block,
     will_commit_on_exit,
@@ -45,7 +41,6 @@ __all__ = [
     "add_schedule_poller",
     "add_setting",
     "check_queue_name",
-    "count_due_jobs",
     "dispatch_prepared",
     "expect_failure",
     "find_delayed_jobs",
@@ -148,30 +143,15 @@ def expect_failure() -> None:
         job.is_failure_expected = True
 
 
-def count_due_jobs(queue: str, limit: int) -> int:
-    """Count a queue's due jobs up to `limit`, except those that wait for other jobs."""
-    jobs = _get_jobs().due().filter(queue=queue)
-    counts = (
-        sum(count_up_to_limit(jobs, index, ranges, limit))
-        for index, ranges in get_pending_index_ranges([queue]).items()
-    )
-    return min(sum(counts), limit)
-
-
 def find_delayed_jobs(limit: int) -> list["Job"]:
     """Return up to `limit` jobs that aren't due yet, without reading the backlog."""
-    from django_leasequeue.monitoring.error_candidates import find_jobs_not_due
-
-    jobs = _get_jobs()
-    found = jobs.in_bulk(find_jobs_not_due(jobs, limit, None)).values()
-    return sorted(found, key=lambda job: job.run_at)[:limit]
-
-
-def _get_jobs() -> JobQuerySet:
     # Apps may import this module before the models are loaded.
     from django_leasequeue.models import Job
+    from django_leasequeue.monitoring.error_candidates import find_jobs_not_due
 
-    return Job.objects.using(router.db_for_write(Job))
+    jobs = Job.objects.using(router.db_for_write(Job))
+    found = jobs.in_bulk(find_jobs_not_due(jobs, limit, None)).values()
+    return sorted(found, key=lambda job: job.run_at)[:limit]
 
 
 def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:

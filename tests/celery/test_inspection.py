@@ -1,6 +1,7 @@
 """Status pages and health checks: ping(), inspect(), queue lengths and `celery status`."""
 
 import asyncio
+import json
 import socket
 import subprocess
 import sys
@@ -145,30 +146,30 @@ def test_registered_and_stats_cover_all_processes_of_a_host(app):
     assert inspect.registered("max_retries") == {"celery@a": names}
     stats = inspect.stats()["celery@a"]
     assert (stats["pool"]["max-concurrency"], stats["pool"]["processes"]) == (4, [2, 1])
+    assert stats["total"] == stats["rusage"] == {}
     assert stats["uptime"] >= 24 * 3600
 
 
-def test_every_declaration_counts_the_due_jobs(app, monkeypatch):
+def test_every_declaration_counts_the_pending_jobs(app):
     add.delay(1, 2)
     run_all()
-    limited = [{"leasequeue": {"concurrency": keys}} for keys in ("a", ["a", "b"])]
-    for options in [{}, *limited]:
+    for options in [{}, {"countdown": 600}, {"queue": "other"}]:
         add.apply_async((1, 2), **options)
-        add.apply_async((1, 2), countdown=600, **options)
-        add.apply_async((1, 2), queue="other", **options)
     with app.connection() as connection:
         channel = connection.default_channel
-        assert channel.queue_declare("celery", durable=True) == ("celery", 3, 0)
-        assert Queue("celery")(channel).queue_declare().message_count == 3
+        for reply in [
+            channel.queue_declare("celery", passive=True),
+            channel.queue_declare("celery", durable=True),
+            Queue("celery")(channel).queue_declare(),
+        ]:
+            assert json.dumps([*reply, reply.message_count]) == '["celery", 2, 0, 2]'
         with connection.SimpleQueue("celery") as queue:
-            assert queue.qsize() == 3
-        monkeypatch.setattr(transport, "_MAX_QUEUE_LENGTH", 2)
-        assert channel.queue_declare("celery").message_count == 2
+            assert queue.qsize() == 2
 
 
 def test_send_and_ping_count_nothing(app, configure):
     configure()
-    with mock.patch.object(transport, "count_due_jobs") as count:
+    with mock.patch.object(transport, "_count_pending_jobs") as count:
         add.delay(1, 2)
         app.control.ping()
     assert not count.called

@@ -165,7 +165,9 @@ def _get_stats(node: Node, options: dict[str, Any]) -> dict[str, Any]:
     app, oldest = get_app(), node.workers[0]
     concurrency = sum(worker.threads or 1 for worker in node.workers)
     return {
+        # Workers record neither, and the rows of finished jobs may have been deleted.
         "total": {},
+        "rusage": {},
         "pid": oldest.pid,
         "clock": str(app.clock),
         "uptime": round((datetime.now(UTC) - oldest.started_at).total_seconds()),
@@ -173,17 +175,13 @@ def _get_stats(node: Node, options: dict[str, Any]) -> dict[str, Any]:
             "implementation": "runjobs",
             "max-concurrency": concurrency,
             "processes": [worker.pid for worker in node.workers],
-            "max-tasks-per-child": "N/A",
-            "put-guarded-by-semaphore": False,
             "timeouts": [
                 app.conf.task_soft_time_limit or 0,
                 app.conf.task_time_limit or 0,
             ],
-            "writes": "N/A",
         },
         "broker": Connection("leasequeue://").info(),
         "prefetch_count": concurrency,
-        "rusage": "N/A",
     }
 
 

@@ -1,22 +1,19 @@
 """The kombu transport behind the broker URL `leasequeue://`. It delivers no tasks."""
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NoReturn
 
 from amqp.protocol import queue_declare_ok_t
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.functional import SimpleLazyObject
 from kombu import serialization
 from kombu.transport import virtual
 
 from django_leasequeue.contrib.celery import control, inspection, sending
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.database import allow_async_callers
+from django_leasequeue.contrib.celery.database import allow_async_callers, get_jobs
 from django_leasequeue.contrib.celery.messages import TaskMessage
-from django_leasequeue.extensions import count_due_jobs
 
-_MAX_QUEUE_LENGTH = 100_000
 # The replies to control commands, by the name of the caller's reply queue. kombu sends a
 # command on one connection, and collects the replies on another.
 _replies: dict[str, list[dict[str, Any]]] = {}
@@ -84,16 +81,10 @@ class Channel(virtual.Channel):
     def queue_declare(
         self, queue: str | None = None, passive: bool = False, **kwargs: Any
     ) -> Any:
-        @allow_async_callers
-        def count() -> Any:
-            # On Redis, delayed tasks don't count either, because workers hold them.
-            length = count_due_jobs(queue or "", _MAX_QUEUE_LENGTH)
-            return queue_declare_ok_t(queue, length, 0)
-
         # Before a send, kombu's Queue declares itself in this way, and ignores the answer.
-        return (
-            SimpleLazyObject(count) if "nowait" in kwargs and not passive else count()
-        )
+        if "nowait" in kwargs and not passive:
+            return _LazyDeclaration(queue)
+        return queue_declare_ok_t(queue, _count_pending_jobs(queue), 0)
 
     def queue_purge(self, queue: str, **kwargs: Any) -> int:
         return control.purge(queue)
@@ -128,6 +119,27 @@ class Channel(virtual.Channel):
             "Nothing can consume from leasequeue://. Run `manage.py runjobs` instead of "
             "`celery worker` and `celery beat`, and `manage.py jobs` to inspect it."
         )
+
+
+class _LazyDeclaration:
+    """An answer of queue_declare() that counts the jobs only if the caller reads it."""
+
+    consumer_count = 0
+
+    def __init__(self, queue: str | None) -> None:
+        self.queue = queue
+
+    @cached_property
+    def message_count(self) -> int:
+        return _count_pending_jobs(self.queue)
+
+    def __getitem__(self, index: int) -> Any:
+        return (self.queue, self.message_count, self.consumer_count)[index]
+
+
+@allow_async_callers
+def _count_pending_jobs(queue: str | None) -> int:
+    return get_jobs().filter(queue=queue, status="pending").count()
 
 
 class Transport(virtual.Transport):
