@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 import pytest
+from celery import Celery
 from celery.worker.request import Request
 from kombu import Queue
 
@@ -69,6 +70,23 @@ def test_each_addressed_host_answers_once(app, options, hosts):
     calls = []
     replies = app.control.ping(timeout=None, callback=calls.append, **options)
     assert replies == calls == [{f"celery@{host}": PONG} for host in hosts]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"control_exchange": "second"},
+        {"task_serializer": "pickle", "accept_content": ["pickle"]},
+    ],
+)
+def test_control_commands_work_with_the_settings_of_any_app(app, options):
+    create_worker("a")
+    result = add.delay(1, 2)
+    with Celery(broker="leasequeue://", set_as_current=False) as second:
+        second.conf.update(options)
+        assert second.control.ping() == [{"celery@a": PONG}]
+        second.control.revoke(result.id)
+    assert get_job(result).status == "cancelled"
 
 
 def test_active_task_has_the_keys_of_celery(app):

@@ -39,9 +39,11 @@ class Channel(virtual.Channel):
         if "task" in message["headers"]:
             for queue in self._route(exchange, routing_key):
                 sending.send(TaskMessage.from_published(app, message), queue)
-        elif exchange == app.control.mailbox.exchange.name:
+        elif (exchange or "").endswith(".pidbox"):
+            # This process has just serialized the command, so even a pickle is safe.
+            kind = message["content-type"]
             command: Any = serialization.loads(
-                message["body"], message["content-type"], message["content-encoding"]
+                message["body"], kind, message["content-encoding"], accept=[kind]
             )
             if command["method"] in inspection.COMMANDS:
                 replies = inspection.get_replies(command)
