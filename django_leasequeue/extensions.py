@@ -131,7 +131,7 @@ def prepare_dispatch(spec: JobSpec, using: str) -> PreparedJob:
 
 def dispatch_prepared(jobs: list[PreparedJob], using: str) -> list[Dispatch]:
     """Store the jobs from prepare_dispatch(), as dispatch_many() does."""
-    rows: QuerySet[Any] = QuerySet(apps.get_model("leasequeue", "Job"), using=using)
+    rows: QuerySet[Job] = QuerySet(apps.get_model("leasequeue", "Job"), using=using)
     results = dispatch.dispatch_many(rows, jobs)
     immediate.run_if_immediate(results, using)
     return [*map(Dispatch._make, results)]

@@ -20,6 +20,7 @@ TASK_OPTION_NAMES = TaskOptions.__dataclass_fields__.keys() - {
     "definition_site",
     "framework_adapter",
     "sender",
+    "before_outcome",
     "uses_default_timeout",
 }
 
