@@ -22,11 +22,13 @@ from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.testing import run_jobs
 from tests.celery import test_beat_import as shared
 from tests.celery.fresh_app import load
-from tests.celery.test_beat_import import DAY, HOUR, now, run_import
 from tests.support.helpers import eventually
+
+pytest.importorskip("django_celery_beat", reason="`python3 -m tests` installs it.")
 
 pytestmark = pytest.mark.django_db
 commits = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+DAY, HOUR, now, run_import = shared.DAY, shared.HOUR, shared.now, shared.run_import
 app, models = shared.app, shared.models
 create_row, requests = shared.create_row, shared.requests
 ON, OFF = {"CELERY_DATABASE_SCHEDULER": True}, {"CELERY_DATABASE_SCHEDULER": False}

@@ -20,6 +20,7 @@ from django.conf import settings
 from django.db import transaction
 
 from django_leasequeue import run_job
+from django_leasequeue.contrib.celery import registration
 from django_leasequeue.models import Job
 from tests.celery.shop import fault_tasks
 from tests.celery.shop.fault_tasks import FOLLOWER_QUEUE, follower, set_breakpoint
@@ -162,6 +163,8 @@ def assert_advanced_once(canvases):
 def start_worker(celery_worker, announcement, monkeypatch):
     """Return a function that starts a worker, by default with one job in its main thread."""
     monkeypatch.setenv(fault_tasks.PATH_VARIABLE, announcement.path)
+    # This process runs the followers, and may have discovered its tasks before their import.
+    registration.get_task(fault_tasks.follow.name)
     for log in ("runs", "errors"):
         fault_tasks.get_file(log).touch()
 
