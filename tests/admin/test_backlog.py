@@ -58,6 +58,8 @@ def get_link(client, start):
 @pytest.fixture
 def low_limits(monkeypatch):
     monkeypatch.setattr(backlog, "MAX_COUNTED_JOBS", 40)
+    # Among 1,000 jobs, whether an id is one in 500 would decide the estimate.
+    monkeypatch.setattr(backlog, "SAMPLING_STEPS", (1, 25, 50))
     monkeypatch.setattr(base, "MAX_LISTED_JOBS", 20)
     monkeypatch.setattr(job_range, "MAX_INDEX_ENTRIES_READ", 40)
     monkeypatch.setattr(job_range, "MAX_SCANNED_ROWS", 100)
