@@ -299,6 +299,14 @@ def test_max_recoveries_is_the_number_of_extra_runs(limit):
     assert outcome.counted is False
 
 
+@pytest.mark.parametrize("limit", [None, 0])
+def test_crash_error_names_the_setting_only_if_the_task_has_no_limit(limit):
+    options = {"max_recoveries": limit}
+    message = run(echo, 1, recoveries=4, lost_alone=4, options=options).error["message"]
+    assert ("MAX_RECOVERIES" in message) is (limit is None)
+    assert ("acks_late" in message) is (limit == 0)
+
+
 def test_zero_max_recoveries_fails_the_job_after_any_lost_worker():
     outcome = run(echo, 1, recoveries=1, options={"max_recoveries": 0})
     assert isinstance(outcome, Failed)

@@ -417,15 +417,18 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
     return replace(permanent_failure_outcome(job, error, counted=False), error=entry)
 
 
-def too_many_crashes_outcome(job: ClaimedJob, limit: int) -> Failed:
+def too_many_crashes_outcome(job: ClaimedJob, task: TaskOptions) -> Failed:
     """Return the outcome that fails a job because too many workers died while running it."""
     lost = plural(
         job.recoveries,
         "worker was lost while it ran",
         "workers were lost while they ran",
     )
+    limit, source = get_max_recoveries(job, task), "MAX_RECOVERIES"
+    if task.max_recoveries is not None:
+        source = "the task's max_recoveries (for a Celery task, acks_late=False)"
     error = WorkersLost(
-        f"{lost} this job, {job.lost_alone} of them while they ran nothing else; MAX_RECOVERIES "
+        f"{lost} this job, {job.lost_alone} of them while they ran nothing else; {source} "
         f"allows {limit}. It was not run again. The task may crash its process, run out of "
         "memory, or call os._exit(); each observed loss is listed in the job's errors. Fix the "
         "task, then call job.retry()."

@@ -145,7 +145,7 @@ def prepare_task_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcom
         # job was running in the process, since the other job may have caused it. If the
         # limit is 0, however, every crash counts.
         if max(job.lost_alone, min(job.recoveries, 1)) > limit:
-            return too_many_crashes_outcome(job, limit)
+            return too_many_crashes_outcome(job, task)
     try:
         args = _parse_arguments(job.args, "args", list)
         kwargs = (
