@@ -215,15 +215,12 @@ def test_topic_exchange(app, requests):
     assert sorted(job.queue for job in send(app)) == ["celery", "copy"]
 
 
-def test_receiver_of_publish_signal(app, requests):
+def test_receiver_of_publish_signal(app, requests, receive):
     def add_header(headers, **kwargs):
         headers["trace"] = "abc"
 
-    signals.before_task_publish.connect(add_header)
-    try:
-        send(app)
-    finally:
-        signals.before_task_publish.disconnect(add_header)
+    receive(signals.before_task_publish, add_header)
+    send(app)
     assert [request.trace for request in requests] == ["abc"]
 
 

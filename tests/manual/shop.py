@@ -32,6 +32,8 @@ def install_shop(directory):
     shop.shipping.create_label.return_value = "label_2001"
     # Overriding INSTALLED_APPS would call ready() of every other app again.
     config = AppConfig("shop", shop)
+    # The Celery tests have an app with this label, which must not share these models.
+    apps.all_models["shop"] = {}
     config.apps, config.models = apps, apps.all_models["shop"]
     try:
         with (
