@@ -163,8 +163,8 @@ class _Worker:
 
     def __init__(self):
         from django_leasequeue import db
-        from django_leasequeue.jobs.queues import QueueSelection
         from django_leasequeue.models import Job
+        from django_leasequeue.queues.queue_selection import QueueSelection
 
         self.jobs, self.selection = Job.objects.using("default"), QueueSelection()
         self.memory, self.claimed_count = db.ClaimMemory(), 0
@@ -182,7 +182,7 @@ class _Worker:
         return claimed.jobs
 
     def recover(self):
-        from django_leasequeue.jobs.recovery import process_overdue_jobs
+        from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
 
         process_overdue_jobs(self.jobs, self.selection, self.memory)
 

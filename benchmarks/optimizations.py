@@ -28,16 +28,16 @@ class Optimization(NamedTuple):
 
 OPTIMIZATIONS = {
     "one thread": Optimization(
-        "sqlite", "real jobs", "worker.child.thread_pool.ThreadParker.park_if_due"
+        "sqlite", "real jobs", "worker.execution.thread_pool.ThreadParker.park_if_due"
     ),
     "prepared statements": Optimization(
         "postgres", "real jobs", "db.enable_prepared_statements", prefetch=False
     ),
     "JSON_TABLE": Optimization(
-        "mysql", "dispatch many", "db.inserts._should_use_json_table"
+        "mysql", "dispatch many", "db.queries.inserts._should_use_json_table"
     ),
     "JSON encoder": Optimization(
-        "sqlite", "dispatch many", "tasks.serialization.try_dump_flat"
+        "sqlite", "dispatch many", "tasks.values.serialization.try_dump_flat"
     ),
 }
 

@@ -44,8 +44,8 @@ def main(arguments=None):
 
 def _measure_renewals(options, connection):
     from django_leasequeue import clock
-    from django_leasequeue.jobs.queues import QueueSelection
     from django_leasequeue.models import Job
+    from django_leasequeue.queues.queue_selection import QueueSelection
     from tests.tasks import add
 
     Job.objects.dispatch_many(add.spec(1, 2) for _ in range(options.jobs))

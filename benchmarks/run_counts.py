@@ -35,8 +35,12 @@ def _measure(task_count):
     from django.db.models.functions import Length
 
     from django_leasequeue.models import RunCount
-    from django_leasequeue.monitoring import run_counts
-    from django_leasequeue.monitoring.task_history import DAY, WEEK, read_task_history
+    from django_leasequeue.monitoring.runs import run_counts
+    from django_leasequeue.monitoring.runs.task_history import (
+        DAY,
+        WEEK,
+        read_task_history,
+    )
 
     rng, counts = random.Random(1), []
     for n in range(task_count):

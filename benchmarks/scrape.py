@@ -31,7 +31,8 @@ def main(arguments=None):
 
 def _measure(jobs):
     from benchmarks.rows import insert_jobs
-    from django_leasequeue.monitoring import prometheus, run_counts
+    from django_leasequeue.monitoring import prometheus
+    from django_leasequeue.monitoring.runs import run_counts
     from tests.support.many_jobs import analyze
 
     stats, now = run_counts.RunStats(), datetime.now(UTC)

@@ -134,8 +134,8 @@ class Benchmark:
         """Return the median seconds of a worker's claim, and those of a sweep without writes."""
         from benchmarks.speed import state
         from django_leasequeue import db
-        from django_leasequeue.jobs.queues import QueueSelection
         from django_leasequeue.models import Job
+        from django_leasequeue.queues.queue_selection import QueueSelection
         from django_leasequeue.shares.sweep import Sweeper
 
         state.empty_tables()

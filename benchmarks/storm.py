@@ -18,11 +18,11 @@ from django.db.models import Count
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import Dedup, clock, db
-from django_leasequeue.jobs.dedup_pass import DedupDispatchAttempt
-from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.dispatch.dedup_pass import DedupDispatchAttempt
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import FINAL
 from tests.tasks import add
 

@@ -34,16 +34,17 @@ class LeaseQueueConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks and signal receivers, and record the database names."""
         # These modules import models, so they can't be imported before the app registry is ready.
-        from django_leasequeue import downgrades, worker
+        from django_leasequeue import worker
         from django_leasequeue.checks import (  # noqa: F401
             databases,
             other_apps,
             routers,
             tasks,
         )
-        from django_leasequeue.db.migration_locks import wait_for_sqlite
+        from django_leasequeue.db.schema import downgrades
+        from django_leasequeue.db.schema.migration_locks import wait_for_sqlite
         from django_leasequeue.db.transactions import save_original_database_settings
-        from django_leasequeue.jobs import immediate
+        from django_leasequeue.jobs.dispatch import immediate
         from django_leasequeue.models import fixtures
         from django_leasequeue.private_api.migration_order import migrate_first
 

@@ -14,7 +14,7 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.states import FINAL
-from django_leasequeue.validation import check_boolean, check_storable_string
+from django_leasequeue.utils.validation import check_boolean, check_storable_string
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

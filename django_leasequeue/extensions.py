@@ -8,11 +8,11 @@ from django.apps import apps
 from django.db import connections, router
 from django.db.models import QuerySet
 
-from django_leasequeue import routing
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
+from django_leasequeue.db import routing
 from django_leasequeue.hooks import BeforeOutcome
-from django_leasequeue.jobs import dispatch, immediate
+from django_leasequeue.jobs.dispatch import dispatch, immediate
 from django_leasequeue.logs import current_job
 from django_leasequeue.managers import Dispatch
 from django_leasequeue.private_api.transactions import (
@@ -20,14 +20,15 @@ from django_leasequeue.private_api.transactions import (
     will_commit_on_exit,
 )
 from django_leasequeue.schedules import firing
-from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.job_spec import JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
-from django_leasequeue.validation import check_queue_name
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.utils.validation import check_queue_name
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run import sigterm
+from django_leasequeue.worker.interruption import sigterm
 from django_leasequeue.worker.run.outage_retry import retry_during_outage
 from django_leasequeue.workflows import resume_warnings
 
@@ -147,7 +148,7 @@ def find_delayed_jobs(limit: int) -> list["Job"]:
     """Return up to `limit` jobs that aren't due yet, without reading the backlog."""
     # Apps may import this module before the models are loaded.
     from django_leasequeue.models import Job
-    from django_leasequeue.monitoring.error_candidates import find_jobs_not_due
+    from django_leasequeue.monitoring.errors.error_candidates import find_jobs_not_due
 
     jobs = Job.objects.using(router.db_for_write(Job))
     found = jobs.in_bulk(find_jobs_not_due(jobs, limit, None)).values()

@@ -17,17 +17,16 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_leasequeue import origins
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs import events
-from django_leasequeue.jobs.causes import (
+from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.why.causes import (
     describe_predecessor_failure,
     get_last_error,
     summarize_error,
     truncate_to_first_line,
 )
-from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.states import Status, StepKind
 from django_leasequeue.steps.reports import (
     MAX_STEP_RESULT_CHARS,
@@ -36,9 +35,10 @@ from django_leasequeue.steps.reports import (
     get_steps_with_result_prefix,
     remove_kind_prefix,
 )
-from django_leasequeue.storable_text import make_storable_text
-from django_leasequeue.tasks.redaction import Redaction
-from django_leasequeue.time_formats import (
+from django_leasequeue.tasks import origins
+from django_leasequeue.tasks.values.redaction import Redaction
+from django_leasequeue.utils.storable_text import make_storable_text
+from django_leasequeue.utils.time_formats import (
     format_duration,
     format_local_time,
     format_seconds,

@@ -7,8 +7,8 @@ from typing import Any
 
 from django.utils.module_loading import import_string
 
-from django_leasequeue import user_code
-from django_leasequeue.user_code import convert_exit_to_import_error
+from django_leasequeue.utils import user_code
+from django_leasequeue.utils.user_code import convert_exit_to_import_error
 
 #: A callback is a sync or async function that takes an EndedRun, or its dotted path.
 Callback = Callable[["EndedRun"], Any] | str

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 
 __all__ = ["JobFilter"]
 

@@ -5,8 +5,8 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 
-from django_leasequeue import origins
 from django_leasequeue.private_api.framework import get_loaded_user
+from django_leasequeue.tasks import origins
 
 _SECRET_NAME = re.compile("token|key|secret|password|signature")
 

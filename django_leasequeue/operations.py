@@ -9,8 +9,11 @@ from django.db.models import F, Window
 from django.db.models.functions import RowNumber
 
 from django_leasequeue import db
-from django_leasequeue.db.migration_locks import MigrationLockWaiter, with_short_waits
-from django_leasequeue.db.schema import keep_index_drops_in_schema
+from django_leasequeue.db.schema.definitions import keep_index_drops_in_schema
+from django_leasequeue.db.schema.migration_locks import (
+    MigrationLockWaiter,
+    with_short_waits,
+)
 
 # Rows per UPDATE statement, kept small so that each statement finishes quickly.
 _BATCH_SIZE = 500
@@ -224,7 +227,7 @@ class UpdateNotifyTriggers(_SQLOperation):
 
 
 class StampChanges(_SQLOperation):
-    """Make PostgreSQL record which transaction last moved each job. See db/stamps.py.
+    """Make PostgreSQL record which transaction last moved each job. See db/snapshots/stamps.py.
 
     This does nothing on other databases. In a migration with `atomic = False`, the
     indexes are built without blocking writes. The operation is idempotent. `model` is
@@ -239,7 +242,7 @@ class StampChanges(_SQLOperation):
 
 
 class IndexTokens(_SQLOperation):
-    """Rebuild PostgreSQL's index on the claim token. See db/token_index.py.
+    """Rebuild PostgreSQL's index on the claim token. See db/schema/token_index.py.
 
     This does nothing on other databases. In a migration with `atomic = False`, no writes
     are blocked. The operation is idempotent.
@@ -254,9 +257,10 @@ class IndexTokens(_SQLOperation):
 
 
 class IndexShares(_SQLOperation):
-    """Add the shares to the index on the claim token on MySQL and MariaDB. See db/shares.py.
+    """Add the shares to the index on the claim token on MySQL and MariaDB.
 
     This does nothing on other databases. Jobs can be written while the index is built.
+    See db/queries/shares.py.
     The operation is idempotent.
     """
 

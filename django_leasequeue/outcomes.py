@@ -1,4 +1,4 @@
-"""Value objects that describe how a run ended. `jobs.settle` stores them in the job's row."""
+"""Value objects that describe how a run ended. settle() stores them in the job's row."""
 
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta

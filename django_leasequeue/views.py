@@ -21,13 +21,13 @@ from django.views import View
 from django.views.decorators.cache import never_cache
 from django.views.decorators.csrf import csrf_exempt
 
-from django_leasequeue import routing
 from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.db import routing
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits, health, overview
-from django_leasequeue.validation import as_name_tuple
+from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.utils.validation import as_name_tuple
 from django_leasequeue.worker.options import WorkerOptions
 
 logger = logging.getLogger("django_leasequeue.views")

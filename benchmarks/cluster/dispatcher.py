@@ -167,7 +167,7 @@ def main(path, seed, lock_dir):
 
     from django_leasequeue import clock, db
     from django_leasequeue.exceptions import DispatchConflict
-    from django_leasequeue.jobs.dispatch import DISPATCH_TIMEOUT_SECONDS
+    from django_leasequeue.jobs.dispatch.dispatch import DISPATCH_TIMEOUT_SECONDS
 
     dispatcher = Dispatcher(seed, lock_dir)
     out = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)

@@ -11,8 +11,8 @@ from django.db import connection
 from benchmarks.rows import insert_jobs
 from benchmarks.speed import state
 from benchmarks.speed.workers import run_workers
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from tests.support.query_plans import capture_query_plans
 

@@ -3,9 +3,9 @@
 from django.contrib import admin
 
 from django_leasequeue.admin.index_links import MODELS_BY_URL_NAME, IndexLinkAdmin
-from django_leasequeue.admin.jobs import JobAdmin
-from django_leasequeue.admin.queues import QueueAdmin
-from django_leasequeue.admin.schedules import ScheduleAdmin
+from django_leasequeue.admin.jobs.job_admin import JobAdmin
+from django_leasequeue.admin.queues.queue_admin import QueueAdmin
+from django_leasequeue.admin.schedules.schedule_admin import ScheduleAdmin
 from django_leasequeue.admin.workers import WorkerAdmin
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 

@@ -25,9 +25,9 @@ from django.utils.safestring import SafeData, mark_safe
 from django.utils.text import capfirst
 
 from django_leasequeue.admin.bidi_responses import escape_bidi_in_responses
-from django_leasequeue.bidi import escape_bidi_controls, has_bidi_controls
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.models import Job, Queue, Schedule, Worker
+from django_leasequeue.utils.bidi import escape_bidi_controls, has_bidi_controls
 
 # Maximum rows in the job list. That is 100 pages, and the last still loads in milliseconds.
 MAX_LISTED_JOBS = 10_000
@@ -277,9 +277,9 @@ def user_has_perm(request: HttpRequest, permission: str) -> bool:
 
 if TYPE_CHECKING:
     from django_leasequeue.history import JobWithReadTime
-    from django_leasequeue.jobs.obstacles import JobWithCurrentWait
+    from django_leasequeue.jobs.why.obstacles import JobWithCurrentWait
     from django_leasequeue.steps.reports import StepWithResultPrefix
-    from django_leasequeue.tasks.redaction import Redaction
+    from django_leasequeue.tasks.values.redaction import Redaction
 
     class AnnotatedJob(JobWithReadTime, JobWithCurrentWait):
         """A Job with the attributes that the admin adds to it. For type checking only."""

@@ -14,7 +14,7 @@ from django.http import HttpResponse
 from django.template.response import SimpleTemplateResponse
 from django.utils.translation import get_language_bidi
 
-from django_leasequeue.bidi import escape_bidi_controls, has_bidi_controls
+from django_leasequeue.utils.bidi import escape_bidi_controls, has_bidi_controls
 
 # Splitting at tags is safe, since templates escape "<" and ">" everywhere else. The
 # content of a <textarea> counts as a part of its tag, because it is submitted.

@@ -8,10 +8,10 @@ from typing import Any
 from django.utils.html import escape
 
 from django_leasequeue.admin.base import AnnotatedJob
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.redaction import (
+from django_leasequeue.tasks.values.redaction import (
     REDACTED_PLACEHOLDER,
     get_arguments_by_name,
 )

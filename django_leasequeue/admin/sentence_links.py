@@ -10,7 +10,7 @@ from django.utils.safestring import mark_safe
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AnnotatedJob
-from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.models import Job, Queue, Worker
 
 _JOB_PARAMS = ("job", "jobs", "failed", "obstacle")

@@ -14,7 +14,6 @@ from asgiref.sync import sync_to_async
 from django.core.checks import CheckMessage
 from django.db import router
 
-from django_leasequeue import routing
 from django_leasequeue.backend import framework, results
 from django_leasequeue.backend.framework import (
     BaseTaskBackend,
@@ -40,7 +39,7 @@ from django_leasequeue.backend.task import (
     get_overridden_limits,
     get_recorded_backend,
 )
-from django_leasequeue.caller_warnings import warn_at_caller
+from django_leasequeue.db import routing
 from django_leasequeue.exceptions import (
     JobFailed,
     JobWasCancelled,
@@ -49,12 +48,13 @@ from django_leasequeue.exceptions import (
     UnknownTask,
     UnsupportedResult,
 )
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
-from django_leasequeue.tasks.serialization import dump, stringify_keys
-from django_leasequeue.user_code import get_definition_site
+from django_leasequeue.tasks.values.serialization import dump, stringify_keys
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.user_code import get_definition_site
 from django_leasequeue.worker.error_redaction import add_task_frame
 
 if TYPE_CHECKING:

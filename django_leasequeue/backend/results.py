@@ -24,11 +24,10 @@ from django_leasequeue.backend.task import (
     copy_task,
     get_recorded_backend,
 )
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
-from django_leasequeue.jobs import events
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.identity import get_job_lookup_kwargs
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs
 from django_leasequeue.jobs.wait import get_result_warning
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.private_api.task_results import (
@@ -36,8 +35,10 @@ from django_leasequeue.private_api.task_results import (
     check_result_fields,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.tracebacks import get_class_path
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 RESULT_STATUS_BY_JOB_STATUS = {
     Status.PENDING: TaskResultStatus.READY,

@@ -17,8 +17,8 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, clean_expires
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions, TaskSender
-from django_leasequeue.user_code import DefinitionSite
-from django_leasequeue.validation import check_queue_name
+from django_leasequeue.utils.user_code import DefinitionSite
+from django_leasequeue.utils.validation import check_queue_name
 
 # Options that can only be set per job, which enqueue() passes on to dispatch(). `delay`
 # and `run_at` are excluded because Django has `run_after` instead.

@@ -19,10 +19,10 @@ from django.core.exceptions import ImproperlyConfigured, ObjectDoesNotExist
 from django.core.management import find_commands, get_commands
 from django.db import Error as DatabaseError
 
-from django_leasequeue import storable_text
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.utils import storable_text
 
 
 @register("leasequeue")

@@ -24,8 +24,8 @@ from django_leasequeue.worker.connections.proxies import (
 from django_leasequeue.worker.connections.shared_connections import (
     MAX_SHARED_CONNECTIONS,
 )
-from django_leasequeue.worker.log import plural
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting.log import plural
 
 # The default size of a psycopg_pool connection pool.
 DEFAULT_POOL_SIZE = 4

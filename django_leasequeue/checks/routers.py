@@ -9,11 +9,11 @@ from django.core.checks import CheckMessage, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, router
 
-from django_leasequeue import routing
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.tasks import make_per_task_check
-from django_leasequeue.jobs.queues import get_declared_queues
+from django_leasequeue.db import routing
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import get_declared_queues
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 

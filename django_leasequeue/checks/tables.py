@@ -20,12 +20,12 @@ from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.concurrency import get_job_limits, limits_to_column_values
 from django_leasequeue.conf import conf
-from django_leasequeue.db.bounded_reads import (
+from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
 )
-from django_leasequeue.db.repairs import get_repairs
-from django_leasequeue.jobs.current_limits import (
+from django_leasequeue.db.schema.repairs import get_repairs
+from django_leasequeue.jobs.actions.current_limits import (
     get_declared_limits,
     has_outdated_limits,
 )
@@ -33,8 +33,10 @@ from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.private_api.framework import has_applied_migrations
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.arguments import rebuild_arguments
-from django_leasequeue.worker.database_outage import get_unapplied_migrations
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
+from django_leasequeue.worker.connections.database_outage import (
+    get_unapplied_migrations,
+)
 
 # The maximum number of tasks to report, and the sample sizes for checking the task
 # names and the arguments of pending jobs.

@@ -16,7 +16,7 @@ from django.db import connections
 from django.urls import get_resolver
 from django.utils import translation
 
-from django_leasequeue import hooks, routing
+from django_leasequeue import hooks
 from django_leasequeue.backoff import Exponential, Fixed, Linear
 from django_leasequeue.checks import (
     describe_error,
@@ -26,6 +26,7 @@ from django_leasequeue.checks import (
 from django_leasequeue.clock import to_seconds
 from django_leasequeue.concurrency import build_queue_concurrency_limit
 from django_leasequeue.conf import conf, get_raw_queue_settings, get_raw_settings
+from django_leasequeue.db import routing
 from django_leasequeue.dedup import as_dedup
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Schedule

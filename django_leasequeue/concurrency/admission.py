@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
 from django_leasequeue.concurrency.rivals import RivalFinder, SortKey
 from django_leasequeue.concurrency.slots import (
@@ -28,6 +27,7 @@ from django_leasequeue.concurrency.waiting_lines import (
     iter_next_job_ids,
     request_wake_for_freed_slots,
 )
+from django_leasequeue.db.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Blocked
 

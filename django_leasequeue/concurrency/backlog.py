@@ -20,14 +20,14 @@ from django.db.models import (
 )
 
 from django_leasequeue import db
-from django_leasequeue.claim_order import LANE_ORDER, due_earlier_condition
 from django_leasequeue.concurrency import parse_limits, slots, waiting_lines
 from django_leasequeue.concurrency.window import (
     RateWindow,
     datetime_to_micros,
     micros_to_datetime,
 )
-from django_leasequeue.db.bounded_reads import force_index_scans
+from django_leasequeue.db.claim_order import LANE_ORDER, due_earlier_condition
+from django_leasequeue.db.queries.bounded_reads import force_index_scans
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Blocked, Status
 

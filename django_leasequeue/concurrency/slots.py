@@ -25,9 +25,9 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery, Value
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.claim_order import CLAIM_ORDER
 from django_leasequeue.concurrency import get_waiting_line_id
 from django_leasequeue.db import AWAITS_SLOT_INDEX_NAME
+from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Blocked, Status
 

@@ -34,7 +34,6 @@ from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.concurrency import (
     Limit,
     get_waiting_line_id,
@@ -51,9 +50,10 @@ from django_leasequeue.concurrency.window import (
     datetime_to_micros,
     micros_to_datetime,
 )
+from django_leasequeue.db.claim_order import claim_sort_key
 from django_leasequeue.fields import DATABASE_NOW, decode_json_column
 from django_leasequeue.states import Blocked, Status
-from django_leasequeue.validation import MAX_INTEGER
+from django_leasequeue.utils.validation import MAX_INTEGER
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -25,7 +25,7 @@ from django_leasequeue.conf.settings import (
     InvalidSetting,
     RetentionRules,
 )
-from django_leasequeue.validation import check_queue_name
+from django_leasequeue.utils.validation import check_queue_name
 
 T = TypeVar("T")
 

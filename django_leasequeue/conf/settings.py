@@ -18,7 +18,7 @@ from django_leasequeue.backoff import Exponential
 from django_leasequeue.clock import to_seconds
 from django_leasequeue.concurrency import MAX_LIMITS_PER_OPTION, MIN_RATE_WINDOW_SECONDS
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.validation import MAX_INTEGER
+from django_leasequeue.utils.validation import MAX_INTEGER
 
 # The largest allowed values of these settings, far above what any installation needs. A
 # process uses about 50 MB, a thread uses a stack and an OS thread id, and a coroutine

@@ -7,38 +7,6 @@ Connections are annotated as BaseDatabaseWrapper. Its type stubs lack backend-sp
 attributes such as `mysql_is_mariadb`, so the lines that use one have a `type: ignore`.
 """
 
-from django_leasequeue.db.base import GLOBAL_PAUSE, MAX_WORKER_IDS_LENGTH, QUEUE_TABLE
-from django_leasequeue.db.bounded_reads import (
-    count_up_to_limit,
-    find_pk_ranges_for_times,
-    first_match_subquery,
-    force_index_scans,
-    get_earliest_times,
-    get_finished_queue_task_pairs,
-    get_first_pks,
-)
-from django_leasequeue.db.claims import (
-    ClaimedJobRow,
-    ClaimMemory,
-    ClaimTarget,
-    Lane,
-    RawTimestamp,
-    filter_from_start,
-    get_claimed_rows,
-    get_pending_lanes,
-    lock_due_jobs,
-    poll_lanes,
-    start_due_jobs,
-    start_locked_jobs,
-)
-from django_leasequeue.db.deletes import (
-    can_delete_during_insert_conflict,
-    delete_jobs,
-    delete_related_rows,
-    delete_rows,
-    exclude_jobs_with_dependencies,
-    needs_delete_collector,
-)
 from django_leasequeue.db.errors import (
     add_migration_hint,
     in_transaction,
@@ -53,33 +21,10 @@ from django_leasequeue.db.errors import (
     retry_transient,
     try_to_connect,
 )
-from django_leasequeue.db.holders import find_job_by_dedup_id, record_skipped_duplicate
 from django_leasequeue.db.index_hints import (
     force_index,
     force_index_in_writes,
     force_primary_key,
-)
-from django_leasequeue.db.inserts import (
-    advance_id_sequence,
-    build_inserted_instance,
-    build_inserted_instances,
-    bulk_insert_returns_ids,
-    first_inserted_id,
-    insert_from_select,
-    insert_row,
-    insert_rows,
-    insert_rows_from_columns,
-    reserve_ids,
-    supports_update_order_by,
-    update_in_order,
-)
-from django_leasequeue.db.limits import (
-    AWAITS_SLOT_INDEX_NAME,
-    AwaitedKeyRow,
-    LimitStatements,
-    LockedLineRow,
-    LockedSlotsRow,
-    SlotJobRow,
 )
 from django_leasequeue.db.locks import (
     blocks_other_writers,
@@ -107,13 +52,82 @@ from django_leasequeue.db.notify import (
     drop_notify_triggers_sql,
     notify_workers,
 )
-from django_leasequeue.db.prepared import enable_prepared_statements
-from django_leasequeue.db.rejected_rows import (
+from django_leasequeue.db.queries.bounded_reads import (
+    count_up_to_limit,
+    find_pk_ranges_for_times,
+    first_match_subquery,
+    force_index_scans,
+    get_earliest_times,
+    get_finished_queue_task_pairs,
+    get_first_pks,
+)
+from django_leasequeue.db.queries.claims import (
+    ClaimedJobRow,
+    ClaimMemory,
+    ClaimTarget,
+    Lane,
+    RawTimestamp,
+    filter_from_start,
+    get_claimed_rows,
+    get_pending_lanes,
+    lock_due_jobs,
+    poll_lanes,
+    start_due_jobs,
+    start_locked_jobs,
+)
+from django_leasequeue.db.queries.deletes import (
+    can_delete_during_insert_conflict,
+    delete_jobs,
+    delete_related_rows,
+    delete_rows,
+    exclude_jobs_with_dependencies,
+    needs_delete_collector,
+)
+from django_leasequeue.db.queries.holders import (
+    find_job_by_dedup_id,
+    record_skipped_duplicate,
+)
+from django_leasequeue.db.queries.inserts import (
+    advance_id_sequence,
+    build_inserted_instance,
+    build_inserted_instances,
+    bulk_insert_returns_ids,
+    first_inserted_id,
+    insert_from_select,
+    insert_row,
+    insert_rows,
+    insert_rows_from_columns,
+    reserve_ids,
+    supports_update_order_by,
+    update_in_order,
+)
+from django_leasequeue.db.queries.limits import (
+    AWAITS_SLOT_INDEX_NAME,
+    AwaitedKeyRow,
+    LimitStatements,
+    LockedLineRow,
+    LockedSlotsRow,
+    SlotJobRow,
+)
+from django_leasequeue.db.queries.rejected_rows import (
     get_unwritable_job_ids,
     update_in_bulk_or_one_by_one,
     update_jobs_one_by_one,
 )
-from django_leasequeue.db.schema import (
+from django_leasequeue.db.queries.settles import (
+    first_follower_expression,
+    mark_jobs_succeeded,
+)
+from django_leasequeue.db.queries.shares import (
+    EARLIEST_DUE_TIME,
+    RangeRequest,
+    SharedJobRow,
+    ShareRange,
+    ShareStatements,
+    index_shares_sql,
+    unindex_shares_sql,
+)
+from django_leasequeue.db.schema.definitions import (
     BinaryCollatedText,
     PartialIndex,
     PartialUnique,
@@ -125,17 +139,12 @@ from django_leasequeue.db.schema import (
     set_autovacuum_sql,
     set_storage_parameters_sql,
 )
-from django_leasequeue.db.settles import first_follower_expression, mark_jobs_succeeded
-from django_leasequeue.db.shares import (
-    EARLIEST_DUE_TIME,
-    RangeRequest,
-    SharedJobRow,
-    ShareRange,
-    ShareStatements,
-    index_shares_sql,
-    unindex_shares_sql,
+from django_leasequeue.db.schema.token_index import (
+    filter_by_tokens,
+    index_tokens_sql,
+    restore_token_index_sql,
 )
-from django_leasequeue.db.snapshot_holders import (
+from django_leasequeue.db.snapshots.snapshot_holders import (
     SnapshotHolder,
     estimate_lease_index_entries,
     filter_written_since,
@@ -143,15 +152,11 @@ from django_leasequeue.db.snapshot_holders import (
     get_retained_wal_bytes,
     is_last_finished_job_written_since,
 )
-from django_leasequeue.db.stamps import (
+from django_leasequeue.db.snapshots.stamps import (
     can_track_changes,
     create_stamps_sql,
     drop_stamps_sql,
     recompile_stamp_function_sql,
-)
-from django_leasequeue.db.statements import (
-    bulk_exists,
-    can_write_without_transaction,
 )
 from django_leasequeue.db.timestamps import (
     DatabaseNow,
@@ -162,11 +167,6 @@ from django_leasequeue.db.timestamps import (
     normalize_to_utc,
     parse_db_datetime,
 )
-from django_leasequeue.db.token_index import (
-    filter_by_tokens,
-    index_tokens_sql,
-    restore_token_index_sql,
-)
 from django_leasequeue.db.transactions import (
     DatabaseNowSettingLockTimeout,
     accepts_writes,
@@ -176,6 +176,16 @@ from django_leasequeue.db.transactions import (
     limit_busy_timeout,
     on_commit,
     with_lock_timeout,
+)
+from django_leasequeue.db.vendors.base import (
+    GLOBAL_PAUSE,
+    MAX_WORKER_IDS_LENGTH,
+    QUEUE_TABLE,
+)
+from django_leasequeue.db.vendors.prepared import enable_prepared_statements
+from django_leasequeue.db.vendors.statements import (
+    bulk_exists,
+    can_write_without_transaction,
 )
 
 # Projects' migrations refer to these two names. All other names are internal.

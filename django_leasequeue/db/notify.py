@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock
-from django_leasequeue.db.schema import qualify_name
+from django_leasequeue.db.schema.definitions import qualify_name
 from django_leasequeue.private_api.postgresql import uses_psycopg3
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status, to_sql_list
 
@@ -255,7 +255,7 @@ def can_listen(connection: BaseDatabaseWrapper) -> bool:
 
 
 class Notification(NamedTuple):
-    """A NOTIFY about new jobs, or a peer's announcement (see worker/child/peers.py)."""
+    """A NOTIFY about new jobs, or a peer's announcement (see worker/wakeups/peers.py)."""
 
     is_announcement: bool
     payload: str

@@ -24,8 +24,9 @@ from django.db.models.functions import Least
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
-from django_leasequeue.jobs import action_log, events, row_updates
-from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.jobs.actions import action_log
+from django_leasequeue.jobs.rows import events, row_updates
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 

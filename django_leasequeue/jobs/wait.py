@@ -15,7 +15,6 @@ from django.db import connections
 from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.clock import Duration
 from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import (
@@ -25,12 +24,14 @@ from django_leasequeue.exceptions import (
     WaitInTransaction,
     WaitTimeout,
 )
-from django_leasequeue.jobs import events, expiry
-from django_leasequeue.jobs.identity import same_job_filter
+from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.rows.identity import same_job_filter
 from django_leasequeue.private_api.querysets import is_sliced
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.arguments import rebuild_result
+from django_leasequeue.tasks.values.arguments import rebuild_result
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -10,9 +10,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections, router
 
-from django_leasequeue import parsing, routing
+from django_leasequeue.db import routing
 from django_leasequeue.models import Job
-from django_leasequeue.validation import check_boolean, check_queue_name
+from django_leasequeue.utils import parsing
+from django_leasequeue.utils.validation import check_boolean, check_queue_name
 
 T = TypeVar("T")
 

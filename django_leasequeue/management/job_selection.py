@@ -17,13 +17,12 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs.error_filter import MAY_HAVE_ERROR, ErrorFilter
-from django_leasequeue.jobs.obstacles import (
+from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
+from django_leasequeue.jobs.search import find_newest_matches
+from django_leasequeue.jobs.why.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
-from django_leasequeue.jobs.queues import find_unknown_queues, unknown_queue_message
-from django_leasequeue.jobs.search import find_newest_matches
 from django_leasequeue.management.arguments import (
     add_database_argument,
     parse_limit_argument,
@@ -32,6 +31,10 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_selection import (
+    find_unknown_queues,
+    unknown_queue_message,
+)
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 

@@ -15,14 +15,14 @@ from django.utils import timezone
 
 from django_leasequeue import db
 from django_leasequeue.clock import to_seconds
-from django_leasequeue.parsing import (
+from django_leasequeue.utils.parsing import (
     AmbiguousInput,
     get_non_duration_meaning,
     is_duration,
     parse_duration,
     parse_time,
 )
-from django_leasequeue.time_formats import format_duration, format_local_time
+from django_leasequeue.utils.time_formats import format_duration, format_local_time
 
 # The options that take a time or duration, keyed by argparse `dest`. Each value has:
 #

@@ -17,34 +17,28 @@ from django.db import Error, models
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.clock import Duration
 from django_leasequeue.dedup import DispatchOutcome, expired_job_condition
 from django_leasequeue.exceptions import WaitTimeout
-from django_leasequeue.jobs import (
-    cancel,
-    causes,
-    change,
-    dispatch,
-    expiry,
-    lease,
-    remove,
-    resume,
-    retry,
-    why,
+from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.actions import cancel, change, remove, retry
+from django_leasequeue.jobs.actions.action_log import log_job_changes
+from django_leasequeue.jobs.actions.cancel import CancelResult
+from django_leasequeue.jobs.actions.change import ChangeKeywords, ChangeResult
+from django_leasequeue.jobs.actions.remove import RemoveResult
+from django_leasequeue.jobs.actions.retry import RetryResult, RunNowResult
+from django_leasequeue.jobs.actions.retry_warnings import (
+    find_outdated_jobs,
+    get_retry_warnings,
 )
-from django_leasequeue.jobs.action_log import log_job_changes
-from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
-from django_leasequeue.jobs.cancel import CancelResult
-from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
-from django_leasequeue.jobs.dispatch import can_dispatch_as_series
-from django_leasequeue.jobs.immediate import run_if_immediate
-from django_leasequeue.jobs.remove import RemoveResult
-from django_leasequeue.jobs.resume import ResumeResult
-from django_leasequeue.jobs.retry import RetryResult, RunNowResult
-from django_leasequeue.jobs.retry_warnings import find_outdated_jobs, get_retry_warnings
-from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.dispatch import dispatch
+from django_leasequeue.jobs.dispatch.dispatch import can_dispatch_as_series
+from django_leasequeue.jobs.dispatch.immediate import run_if_immediate
+from django_leasequeue.jobs.leases import lease
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.wait import Poller, all_finished
+from django_leasequeue.jobs.why import causes, why
 from django_leasequeue.managers.base import alters_data, queryset_only
 from django_leasequeue.managers.worker_methods import WorkerQuerySetMethods
 from django_leasequeue.private_api.querysets import (
@@ -66,9 +60,11 @@ from django_leasequeue.tasks.keywords import (
     unexpected_option_error,
 )
 from django_leasequeue.tasks.series import prepare_batch
-from django_leasequeue.validation import check_boolean
-from django_leasequeue.workflows import groups
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.validation import check_boolean
+from django_leasequeue.workflows import groups, resume
 from django_leasequeue.workflows.after import resolve_batch_dependencies
+from django_leasequeue.workflows.resume import ResumeResult
 from django_leasequeue.workflows.resume_plan import ResumePlan, Workflow
 
 if TYPE_CHECKING:

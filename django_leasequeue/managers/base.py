@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 
 from django.db import models, router
 
-from django_leasequeue import routing
-from django_leasequeue.jobs.selection import without_ordering
+from django_leasequeue.db import routing
+from django_leasequeue.jobs.actions.selection import without_ordering
 from django_leasequeue.private_api.querysets import (
     get_explicit_db_alias,
     is_filtered,

@@ -10,14 +10,14 @@ from uuid import UUID
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots, waiting_lines
-from django_leasequeue.jobs import claim, lease, settle
-from django_leasequeue.jobs.cancel import get_cancel_requests
-from django_leasequeue.jobs.claim import ClaimResult
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.settle import SettleResult
+from django_leasequeue.jobs.actions.cancel import get_cancel_requests
+from django_leasequeue.jobs.leases import claim, lease, settle
+from django_leasequeue.jobs.leases.claim import ClaimResult
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.settle import SettleResult
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.steps import records
 from django_leasequeue.workflows import groups
 

@@ -9,10 +9,10 @@ from typing import Any
 from django.db.models import Model
 
 from django_leasequeue import db
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.dedup import get_values_to_release_dedup_id
 from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.states import Status
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 
 def reserve_loaded_id(instance: Model, raw: bool, using: str, **kwargs: Any) -> None:

@@ -18,12 +18,10 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import history
-from django_leasequeue.bidi import escape_bidi_controls
-from django_leasequeue.caller_warnings import warn_at_caller
-from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.db import PartialIndex, PartialUnique
+from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.fields import (
     ExactCharField,
@@ -33,25 +31,27 @@ from django_leasequeue.fields import (
     UTCDateTimeField,
 )
 from django_leasequeue.history import Event
-from django_leasequeue.jobs.causes import Cause
-from django_leasequeue.jobs.identity import get_job_lookup_kwargs, same_job_filter
-from django_leasequeue.jobs.immediate import continue_if_immediate
-from django_leasequeue.jobs.resume import ResumeResult
+from django_leasequeue.jobs.dispatch.immediate import continue_if_immediate
+from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs, same_job_filter
 from django_leasequeue.jobs.wait import (
     build_timeout_error,
     get_job_poller,
     get_result_or_raise,
 )
+from django_leasequeue.jobs.why.causes import Cause
 from django_leasequeue.managers import JobManager, JobQuerySet
 from django_leasequeue.managers.base import alters_data
-from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS, get_due_time
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
 from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH
 from django_leasequeue.steps.send_signal import send_signal
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
-from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
+from django_leasequeue.tasks.origins import MAX_DISPATCHED_BY_LENGTH
+from django_leasequeue.utils.bidi import escape_bidi_controls
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.validation import MAX_QUEUE_NAME_LENGTH
+from django_leasequeue.workflows.resume import ResumeResult
 
 if TYPE_CHECKING:
     from django.db.models.fields.related_descriptors import RelatedManager
@@ -190,7 +190,7 @@ class Job(models.Model):
         _("dispatched by"), max_length=MAX_DISPATCHED_BY_LENGTH, null=True
     )
     # A log of manual actions and incidents, such as a worker releasing the job at
-    # shutdown. NULL if there were none. See jobs/events.py.
+    # shutdown. NULL if there were none. See jobs/rows/events.py.
     events = models.TextField(_("events"), null=True)
     # For a job with a rate limit or several concurrency keys, the list of all its
     # limits. See concurrency.Limit.
@@ -293,7 +293,7 @@ class Job(models.Model):
         ]
         indexes = [
             # Workers use this index to find the next due jobs of one queue and
-            # priority. See db/claims.py.
+            # priority. See db/queries/claims.py.
             PartialIndex(
                 name="leasequeue_claim",
                 where={"status": Status.PENDING.value, "blocked": Blocked.NO.value},
@@ -307,7 +307,8 @@ class Job(models.Model):
             ),
             # Finds the running jobs that were claimed with a given token, so that their
             # leases can be renewed or released. On PostgreSQL, a migration replaces the
-            # condition: see db/token_index.py. On MySQL, one adds columns: see db/shares.py.
+            # condition: see db/schema/token_index.py. On MySQL, one adds columns: see
+            # db/queries/shares.py.
             PartialIndex(
                 name="leasequeue_token",
                 where={"status": Status.RUNNING.value},
@@ -360,7 +361,7 @@ class Job(models.Model):
                 fields=["share", "blocked", "queue", "priority", *LANE_ORDER],
             ),
             # Finds the oldest finished jobs, so that they can be deleted (see
-            # jobs/remove.py). The status comes first, so that a search for old
+            # jobs/actions/remove.py). The status comes first, so that a search for old
             # successes doesn't scan a month of failures.
             #
             # A job is only added to this index when it finishes. On MySQL, which has no

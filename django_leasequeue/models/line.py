@@ -7,7 +7,7 @@ from django.db import models
 
 from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
-from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
+from django_leasequeue.utils.validation import MAX_QUEUE_NAME_LENGTH
 
 
 class WaitingLine(models.Model):

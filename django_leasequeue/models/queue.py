@@ -9,13 +9,13 @@ from django.db import models, router
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.clock import Duration
 from django_leasequeue.fields import DATABASE_NOW, ExactCharField, UTCDateTimeField
-from django_leasequeue.jobs import queue_pauses
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.models.job import Job
-from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
+from django_leasequeue.queues import queue_pauses
+from django_leasequeue.utils.bidi import escape_bidi_controls
+from django_leasequeue.utils.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 
 
 class QueueQuerySet(BaseQuerySet["Queue"]):
@@ -108,7 +108,7 @@ class Queue(models.Model):
     paused_by = ExactCharField(_("paused by"), max_length=255, blank=True, default="")
     reason = ExactCharField(_("reason"), max_length=500, blank=True, default="")
     # When and by whom the queue was last resumed. NULL and "" before the first resume,
-    # and during a timed pause (see jobs/queue_pauses.py).
+    # and during a timed pause (see queues/queue_pauses.py).
     resumed_at = UTCDateTimeField(_("resumed at"), null=True)
     resumed_by = ExactCharField(_("resumed by"), max_length=255, blank=True, default="")
 

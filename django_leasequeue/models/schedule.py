@@ -11,14 +11,12 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.fields import (
     ExactCharField,
     JSONTextField,
     TaskNameField,
     UTCDateTimeField,
 )
-from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.managers import Dispatch, _load_deferred_fields
 from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
 from django_leasequeue.models.job import Job
@@ -51,7 +49,9 @@ from django_leasequeue.tasks.recurrence import (
     OVERLAP_SKIP,
     Recurrence,
 )
-from django_leasequeue.validation import check_storable_string
+from django_leasequeue.utils.bidi import escape_bidi_controls
+from django_leasequeue.utils.loggers import PackageLogger
+from django_leasequeue.utils.validation import check_storable_string
 
 logger = PackageLogger("django_leasequeue.jobs")
 

@@ -9,7 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
-from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
+from django_leasequeue.queues.thread_usage import ThreadUsage, read_thread_usage
 
 
 class Duty(models.Model):
@@ -64,7 +64,7 @@ class Tally(models.Model):
 
 
 class KnownError(models.Model):
-    """A cause of errors that workers have seen. See monitoring/known_errors.py."""
+    """A cause of errors that workers have seen. See monitoring/errors/known_errors.py."""
 
     cause_id = ExactCharField(max_length=16, primary_key=True)
     exception_class = ExactCharField(max_length=255)
@@ -81,7 +81,7 @@ class KnownError(models.Model):
 class RunCount(models.Model):
     """Statistics of job runs by queue and task: outcomes, wait times and run times.
 
-    See monitoring/run_counts.py.
+    See monitoring/runs/run_counts.py.
     """
 
     key = ExactCharField(max_length=36, primary_key=True, default=uuid4)

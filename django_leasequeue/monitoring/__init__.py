@@ -17,7 +17,7 @@ from django_leasequeue.monitoring.current import (
     workers,
 )
 from django_leasequeue.monitoring.dashboard_data import Overview, overview
-from django_leasequeue.monitoring.failure_counts import failures
+from django_leasequeue.monitoring.errors.failure_counts import failures
 from django_leasequeue.monitoring.health import (
     Health,
     Limits,

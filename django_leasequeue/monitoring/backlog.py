@@ -14,9 +14,12 @@ from django.db.models import Case, F, QuerySet, Value, When
 from django.db.models.lookups import LessThan
 
 from django_leasequeue import db
-from django_leasequeue.jobs.obstacles import PendingState, get_filter_for_pending_state
+from django_leasequeue.jobs.why.obstacles import (
+    PendingState,
+    get_filter_for_pending_state,
+)
 from django_leasequeue.models import GroupWait, Job
-from django_leasequeue.monitoring.error_candidates import read_first_pending_ids
+from django_leasequeue.monitoring.errors.error_candidates import read_first_pending_ids
 from django_leasequeue.states import Status
 
 # The maximum number of jobs that one sample takes from each index.

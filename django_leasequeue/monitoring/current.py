@@ -15,22 +15,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
 from django_leasequeue import db
-from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
-from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
+from django_leasequeue.db.queries.bounded_reads import get_distinct_values
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.queue import read_queue_rows
 from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, get_worker_state
 from django_leasequeue.monitoring.as_dict import AsDictMixin
-from django_leasequeue.monitoring.failure_counts import read_failures
+from django_leasequeue.monitoring.errors.failure_counts import read_failures
 from django_leasequeue.monitoring.trends import Failures
+from django_leasequeue.queues.queue_selection import worker_serves_queue
+from django_leasequeue.queues.thread_usage import ThreadUsage, read_thread_usage
 from django_leasequeue.schedules import firing
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
-from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
-from django_leasequeue.validation import as_name_tuple
+from django_leasequeue.utils.validation import as_name_tuple
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import ScheduleWithReadTime

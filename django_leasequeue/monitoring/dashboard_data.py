@@ -12,7 +12,7 @@ from django_leasequeue.monitoring.current import (
     read_schedules,
     running,
 )
-from django_leasequeue.monitoring.failure_counts import (
+from django_leasequeue.monitoring.errors.failure_counts import (
     read_last_failures,
 )
 from django_leasequeue.monitoring.health import Health, Limits, evaluate_health

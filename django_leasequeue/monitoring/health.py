@@ -16,28 +16,32 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.clock import to_seconds
-from django_leasequeue.jobs.queue_pauses import describe_global_pause
-from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.current import (
     Figures,
     figures,
 )
-from django_leasequeue.monitoring.failure_counts import (
+from django_leasequeue.monitoring.errors.failure_counts import (
     MAX_FAILURE_COUNT,
     count_failed_jobs,
 )
-from django_leasequeue.monitoring.long_runs import find_long_runs
-from django_leasequeue.monitoring.old_snapshots import (
+from django_leasequeue.monitoring.problems.long_runs import find_long_runs
+from django_leasequeue.monitoring.problems.old_snapshots import (
     describe_old_snapshot,
     find_old_snapshot,
 )
-from django_leasequeue.monitoring.stuck import find_stuck_jobs
+from django_leasequeue.monitoring.problems.stuck import find_stuck_jobs
+from django_leasequeue.queues.queue_pauses import describe_global_pause
+from django_leasequeue.queues.thread_usage import describe_halt
+from django_leasequeue.queues.timed_workers import get_timed_workers
 from django_leasequeue.schedules import firing
-from django_leasequeue.thread_usage import describe_halt
-from django_leasequeue.time_formats import format_duration
-from django_leasequeue.validation import as_name_tuple, check_boolean, check_queue_name
+from django_leasequeue.utils.time_formats import format_duration
+from django_leasequeue.utils.validation import (
+    as_name_tuple,
+    check_boolean,
+    check_queue_name,
+)
 
 # The maximum number of problems of one kind that are reported individually.
 MAX_PROBLEMS_PER_KIND = 100

@@ -16,9 +16,11 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from django_leasequeue import db
-from django_leasequeue.monitoring import current, old_snapshots, run_counts
+from django_leasequeue.monitoring import current
+from django_leasequeue.monitoring.problems import old_snapshots
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.outcomes import OUTCOME_NAMES
-from django_leasequeue.thread_usage import sum_thread_usage
+from django_leasequeue.queues.thread_usage import sum_thread_usage
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Maps each QueueFigures field to the name and help text of its per-queue gauge.

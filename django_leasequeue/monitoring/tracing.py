@@ -16,8 +16,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, StatusCode
 
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.loggers import PackageLogger, in_worker_thread
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import (
     OUTCOME_NAMES,
     Failed,
@@ -26,7 +25,8 @@ from django_leasequeue.outcomes import (
     Snoozed,
 )
 from django_leasequeue.tasks.job_spec import PreparedJob
-from django_leasequeue.worker import output
+from django_leasequeue.utils.loggers import PackageLogger, in_worker_thread
+from django_leasequeue.worker.reporting import output
 
 logger = PackageLogger("django_leasequeue.tracing")
 _tracer = trace.get_tracer("django_leasequeue")

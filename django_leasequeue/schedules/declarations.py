@@ -34,9 +34,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import IntegrityError
 from django.db.models import Count, F, Max, QuerySet
 
-from django_leasequeue import db, routing, typed_json
-from django_leasequeue.db import DatabaseNow
-from django_leasequeue.loggers import PackageLogger
+from django_leasequeue import db
+from django_leasequeue.db import DatabaseNow, routing
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
     CODE_CONFIRMATION_TIMEOUT,
@@ -53,6 +52,8 @@ from django_leasequeue.schedules.renames import (
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
+from django_leasequeue.utils import typed_json
+from django_leasequeue.utils.loggers import PackageLogger
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import ScheduleWithReadTime

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
 
-from django_leasequeue import clock, db, routing, signals
+from django_leasequeue import clock, db, signals
 from django_leasequeue.concurrency import Concurrency, Rate, limit_option_from_json
+from django_leasequeue.db import routing
 from django_leasequeue.dedup import (
     DEDUP_BOOLEAN_OPTIONS,
     Dedup,
@@ -26,15 +27,12 @@ from django_leasequeue.dedup import (
 )
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs import dispatch, duplicates
-from django_leasequeue.jobs.queues import truncate_for_column
-from django_leasequeue.loggers import PackageLogger
-from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
+from django_leasequeue.jobs.dispatch import dispatch, duplicates
+from django_leasequeue.queues.queue_selection import truncate_for_column
 from django_leasequeue.shares import share_from_json
-from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.job_spec import DedupKey, JobSpec, PreparedJob, prepare_job
+from django_leasequeue.tasks.origins import MAX_DISPATCHED_BY_LENGTH
 from django_leasequeue.tasks.recurrence import (
     MISSED_ALL,
     MISSED_RUN_THRESHOLD,
@@ -42,6 +40,9 @@ from django_leasequeue.tasks.recurrence import (
     DueOccurrences,
     get_due_occurrences,
 )
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
+from django_leasequeue.utils.loggers import PackageLogger
+from django_leasequeue.utils.storable_text import make_storable_text
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Schedule

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from django.db import Error, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db, signals, storable_text
+from django_leasequeue import clock, db, signals
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
@@ -28,17 +28,18 @@ from django_leasequeue.schedules.declarations import (
 )
 from django_leasequeue.tasks.recurrence import MISSED_RUN_THRESHOLD
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.utils import storable_text
 from django_leasequeue.worker.connections.connection_threads import (
     share_cache_and_backend_clients,
 )
+from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from django_leasequeue.worker.connections.shared_connections import (
     share_connections,
     use_own_connection,
 )
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import UserCodeBlock
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.threads import BackgroundThread
 
 # The polling intervals when there are active schedules, and when there are none.

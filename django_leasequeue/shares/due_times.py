@@ -13,7 +13,7 @@ from django_leasequeue.fields import UTCDateTimeField
 
 #: The columns that get_due_time() reads.
 DUE_TIME_COLUMNS = ("run_at", "turn_at", "run_at_before_turn")
-#: An expression for the due time. In raw SQL, use DUE_AT_SQL of db/base.py.
+#: An expression for the due time. In raw SQL, use DUE_AT_SQL of db/vendors/base.py.
 DUE_AT = Case(
     When(turn_at=F("run_at"), then=F("run_at_before_turn")),
     default=F("run_at"),

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 from django.db import router
 from django.utils.translation import gettext as _
 
-from django_leasequeue.jobs.causes import Cause, CauseKind, JobDiagnostics
-from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.jobs.why.causes import Cause, CauseKind, JobDiagnostics
+from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.states import Status, StepKind
 from django_leasequeue.steps.reports import (
     format_loop_counts,
     get_loop_counts,
     remove_kind_prefix,
 )
-from django_leasequeue.time_formats import format_duration, format_local_time
+from django_leasequeue.utils.time_formats import format_duration, format_local_time
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Step

@@ -10,10 +10,10 @@ from django.db.models import Count, F, Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.states import StepKind
-from django_leasequeue.storable_text import find_unstorable_character
+from django_leasequeue.utils.storable_text import find_unstorable_character
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
     from django_leasequeue.models import Job, Step
 
 # Maximum number of characters in the stored name of a step.

@@ -16,9 +16,9 @@ from django.db.models import Exists, F, QuerySet
 from django_leasequeue import db
 from django_leasequeue.exceptions import StepRefused
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import row_with_valid_lease
-from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.lease_guard import row_with_valid_lease
+from django_leasequeue.jobs.rows.row_updates import RESET_CRASH_COUNTERS
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import (

@@ -27,15 +27,15 @@ from django.db.models.functions import Length
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import (
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.lease_guard import (
     check_claim_token,
     get_lease_loss_reason,
     read_leases,
     row_with_claim_token,
     row_with_valid_lease,
 )
-from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
+from django_leasequeue.jobs.rows.row_updates import RESET_CRASH_COUNTERS
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL, get_step_queryset

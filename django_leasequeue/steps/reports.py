@@ -28,7 +28,7 @@ from django.utils.translation import gettext as _
 from django_leasequeue import db
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.lookups import OPEN_WAIT, UNRECEIVED_SIGNAL
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step

@@ -17,8 +17,8 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
 from django_leasequeue.exceptions import SignalTimeout
-from django_leasequeue.jobs.batching import sorted_id_batches
-from django_leasequeue.jobs.error_list import get_last_entry
+from django_leasequeue.jobs.errors.error_list import get_last_entry
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import (

@@ -22,9 +22,9 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs import deferred_writes, events
-from django_leasequeue.jobs.action_log import log_job_changes
-from django_leasequeue.jobs.batching import RETRY_SECONDS
+from django_leasequeue.jobs.actions.action_log import log_job_changes
+from django_leasequeue.jobs.rows import deferred_writes, events
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.lookups import (
     REPEATED_WAIT_PREFIX,
@@ -34,7 +34,7 @@ from django_leasequeue.steps.lookups import (
     needs_locking_read,
 )
 from django_leasequeue.steps.reports import remove_kind_prefix
-from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks.values import serialization
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step

@@ -21,7 +21,6 @@ from django.apps import apps
 from django.dispatch import Signal
 from django.http import HttpRequest
 
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.hints import (
     TASK_OPTION_NAMES,
@@ -35,7 +34,8 @@ from django_leasequeue.tasks.job_spec import (
 )
 from django_leasequeue.tasks.keywords import TaskKeywords, TaskUsingKeywords
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.user_code import get_definition_site
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.user_code import get_definition_site
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch, JobQuerySet

@@ -28,21 +28,22 @@ from django_leasequeue.concurrency import (
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, as_dedup
-from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.shares import ShareOption, as_share, share_to_column_values
-from django_leasequeue.tasks import key_warnings, registry, serialization
-from django_leasequeue.tasks.arguments import (
-    dump_typed_arguments,
-    may_have_annotated_values,
-    rebuild_arguments,
-)
+from django_leasequeue.tasks import key_warnings, registry
 from django_leasequeue.tasks.options import (
     HasTaskOptions,
     TaskOptions,
     check_priority,
 )
+from django_leasequeue.tasks.origins import get_dispatch_origin
 from django_leasequeue.tasks.time_arguments import clean_datetime
-from django_leasequeue.validation import (
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.arguments import (
+    dump_typed_arguments,
+    may_have_annotated_values,
+    rebuild_arguments,
+)
+from django_leasequeue.utils.validation import (
     check_integer,
     check_queue_name,
     check_storable_string,
@@ -179,7 +180,7 @@ class Dependencies(NamedTuple):
     even_if_failed: bool
     # The Job instances that the caller passed as `after`, or dicts of their identifying
     # fields. An id alone isn't enough: the job may have been deleted and its id reused
-    # by another job. See jobs/identity.py.
+    # by another job. See jobs/rows/identity.py.
     job_instances: Sequence[Any] = ()
 
 

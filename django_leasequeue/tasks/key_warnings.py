@@ -12,9 +12,9 @@ from decimal import Decimal
 from string import Formatter
 from typing import Any
 
-from django_leasequeue import user_code
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.utils import user_code
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 # Matches the start of "{order}", "{order.pk}", "{order[0]}", "{order!s}" and "{order:d}".
 _PLACEHOLDER_RE = re.compile(r"\{(\w+)[}.\[!:]")

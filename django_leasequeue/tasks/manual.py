@@ -13,16 +13,17 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
 
-from django_leasequeue import db, typed_json, user_code
+from django_leasequeue import db
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.annotations import Choice, TaskAnnotations
-from django_leasequeue.tasks.arguments import dump_typed_arguments
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.redaction import Secrets
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.values.annotations import Choice, TaskAnnotations
+from django_leasequeue.tasks.values.arguments import dump_typed_arguments
+from django_leasequeue.tasks.values.redaction import Secrets
+from django_leasequeue.utils import typed_json, user_code
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import JobQuerySet

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from asgiref.sync import iscoroutinefunction
 
-from django_leasequeue import user_code
 from django_leasequeue.backoff import get_backoff_error
 from django_leasequeue.clock import (
     INHERIT,
@@ -43,17 +42,18 @@ from django_leasequeue.hooks import (
 )
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.shares import Share, ShareOption, as_share
-from django_leasequeue.tasks.annotations import TaskAnnotations
-from django_leasequeue.tasks.arguments import dump_typed_arguments
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.tasks.redaction import (
+from django_leasequeue.tasks.values.annotations import TaskAnnotations
+from django_leasequeue.tasks.values.arguments import dump_typed_arguments
+from django_leasequeue.tasks.values.redaction import (
     Redaction,
     RedactOption,
     hide_defaults,
     normalize_redact_option,
 )
-from django_leasequeue.user_code import DefinitionSite
-from django_leasequeue.validation import (
+from django_leasequeue.utils import user_code
+from django_leasequeue.utils.user_code import DefinitionSite
+from django_leasequeue.utils.validation import (
     check_boolean,
     check_integer,
     check_queue_name,
@@ -61,7 +61,7 @@ from django_leasequeue.validation import (
 )
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
     from django_leasequeue.managers import Dispatch
 
 MAX_TASK_NAME_LENGTH = 255

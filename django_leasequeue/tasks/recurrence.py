@@ -32,9 +32,9 @@ from django_leasequeue.schedules.times import (
     build_schedule_times,
 )
 from django_leasequeue.shares import ShareOption, as_share, share_from_json
-from django_leasequeue.tasks import serialization
-from django_leasequeue.tasks.annotations import mark_without_annotations
-from django_leasequeue.validation import (
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.annotations import mark_without_annotations
+from django_leasequeue.utils.validation import (
     MAX_INTEGER,
     check_integer,
     check_storable_string,

@@ -17,15 +17,15 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
-from django_leasequeue import user_code
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import RetentionRules
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.tasks.redaction import REDACT_ALL, Redaction
-from django_leasequeue.user_code import convert_exit_to_import_error
+from django_leasequeue.tasks.values.redaction import REDACT_ALL, Redaction
+from django_leasequeue.utils import user_code
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.user_code import convert_exit_to_import_error
 
 # Callbacks that are called with each discovered task module and may register more tasks from it.
 task_module_import_hooks: list[Callable[[ModuleType], None]] = []

@@ -14,9 +14,8 @@ from typing import NamedTuple
 from django_leasequeue.clock import Inherit
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
-from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.shares import Share
-from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
     DEFAULT_OPTION_VALUES,
     Group,
@@ -26,6 +25,8 @@ from django_leasequeue.tasks.job_spec import (
     prepare_job,
 )
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.origins import get_dispatch_origin
+from django_leasequeue.tasks.values import serialization
 
 # The jobs of a batch may refer to the same Python object for an option or column only if
 # it has one of these types. Any other type is assumed to be mutable.

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
 from typing import Any, NamedTuple
 
-from django_leasequeue.storable_text import make_storable_text
+from django_leasequeue.utils.storable_text import make_storable_text
 
 # The maximum sizes of a stored error's message and traceback, each as (characters,
 # bytes when encoded as JSON). They are large enough for a message that quotes SQL, and

@@ -10,20 +10,24 @@ from django.core import mail
 from django.db import connections, models, router
 from django.test import TestCase
 
-from django_leasequeue import routing
-from django_leasequeue.caller_warnings import warn_at_caller
-from django_leasequeue.jobs.immediate import suppress_test_case_warning
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.db import routing
+from django_leasequeue.jobs.dispatch.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Snoozed
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker, postpone_eager_jobs
-from django_leasequeue.validation import as_name_tuple, check_boolean, check_integer
-from django_leasequeue.worker.log import describe_outcome_label
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.validation import (
+    as_name_tuple,
+    check_boolean,
+    check_integer,
+)
+from django_leasequeue.worker.reporting.log import describe_outcome_label
 
 
 class CapturedJobs(list[Job]):

@@ -8,8 +8,8 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import row_with_claim_token
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.lease_guard import row_with_claim_token
 from django_leasequeue.models import Job
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.run.loops import ResumableLoop

@@ -11,12 +11,12 @@ from uuid import uuid4
 from django.db.models import QuerySet
 
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.immediate import polling_task_names
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.dispatch.immediate import polling_task_names
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
 from django_leasequeue.models.line import WaitingLine
 from django_leasequeue.outcomes import Failed, Snoozed
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing.run_jobs import (

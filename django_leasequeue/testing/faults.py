@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from django_leasequeue.tasks import registry
-from django_leasequeue.validation import check_integer
+from django_leasequeue.utils.validation import check_integer
 
 # The points of a run at which a fault can be simulated: "start" is before the task is
 # called, and "run" is after it has returned. The name of a step, loop, sleep or signal is

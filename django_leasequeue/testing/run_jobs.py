@@ -20,21 +20,21 @@ from asgiref.sync import sync_to_async
 from django.db import router
 from django.db.models import QuerySet
 
-from django_leasequeue import routing
 from django_leasequeue.clock import Duration, now, to_seconds
+from django_leasequeue.db import routing
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.immediate import suppress_test_case_warning
-from django_leasequeue.jobs.queues import (
+from django_leasequeue.jobs.dispatch.immediate import suppress_test_case_warning
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.settle import SettleResult
+from django_leasequeue.jobs.wait import get_result_or_raise
+from django_leasequeue.models import Job, Schedule
+from django_leasequeue.outcomes import Outcome
+from django_leasequeue.queues.queue_selection import (
     QueueSelection,
     find_unknown_queues,
     unknown_queue_message,
 )
-from django_leasequeue.jobs.settle import SettleResult
-from django_leasequeue.jobs.wait import get_result_or_raise
-from django_leasequeue.models import Job, Schedule
-from django_leasequeue.outcomes import Outcome
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.shares.sweep import Sweeper
@@ -49,8 +49,8 @@ from django_leasequeue.testing.transactions import (
     repair_broken_transactions,
     simulate_commit,
 )
-from django_leasequeue.validation import check_boolean
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.utils.validation import check_boolean
+from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import run_callbacks
 from django_leasequeue.worker.run.outcome_writes import store_with_writes

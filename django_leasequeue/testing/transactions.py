@@ -9,7 +9,6 @@ from django.db import DatabaseError, connections, transaction
 from django.test import TestCase
 
 from django_leasequeue import db
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.private_api.transactions import (
     get_atomic_depth,
     get_on_commit_entries,
@@ -18,6 +17,7 @@ from django_leasequeue.private_api.transactions import (
     needs_rollback,
     set_needs_rollback,
 )
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 _SAVEPOINT_PATTERN = re.compile(r"\b(RELEASE |ROLLBACK TO )?SAVEPOINT\b", re.IGNORECASE)
 _WRITE_PATTERN = re.compile(r"\b(INSERT|(?<!FOR )UPDATE|DELETE)\s", re.IGNORECASE)
@@ -34,7 +34,7 @@ def simulate_commit() -> Iterator[None]:
         in_transaction = _connections_in_atomic_block()
         for connection in in_transaction:
             # Hide the on_commit() callbacks that the test registered before this block.
-            # The job could otherwise reorder them, since jobs/deferred_writes.py
+            # The job could otherwise reorder them, since jobs/rows/deferred_writes.py
             # rearranges the callback list.
             hooks = get_on_commit_entries(connection)
             earlier.callback(_restore_commit_hooks, connection, hooks.copy())

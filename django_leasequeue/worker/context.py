@@ -17,12 +17,11 @@ from django.apps import apps
 from django.db import router
 from django.db.models import Model, QuerySet
 
-from django_leasequeue import storable_text
 from django_leasequeue.clock import Duration
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import check_claim_token
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.lease_guard import check_claim_token
 from django_leasequeue.outcomes import Outcome, Released, Snoozed
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.run.generators import (
@@ -33,12 +32,13 @@ from django_leasequeue.steps.run.loop_iterators import AsyncLoopIterator, LoopIt
 from django_leasequeue.steps.run.loops import DEFAULT_BATCH_SIZE, ResumableLoop
 from django_leasequeue.steps.run.runner import StepRunner, check_not_in_event_loop
 from django_leasequeue.steps.run.waits import Wait, pass_or_suspend
-from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.utils import storable_text
 from django_leasequeue.worker.error_redaction import get_redactor
+from django_leasequeue.worker.interruption.interruptible import InterruptibleBlock
+from django_leasequeue.worker.interruption.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.worker.run import transaction_renewal
-from django_leasequeue.worker.run.interruptible import InterruptibleBlock
-from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.worker.stopping import StopState
 from django_leasequeue.workflows.predecessors import (
     Predecessor,

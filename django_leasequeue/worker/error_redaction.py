@@ -10,10 +10,8 @@ from typing import Any
 
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import decode_json_column
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.storable_text import make_storable_text
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.tracebacks import (
     CAUSE_SEPARATOR,
     MAX_EARLIEST_CAUSES,
@@ -32,6 +30,8 @@ from django_leasequeue.tasks.tracebacks import (
     set_traceback,
     traceback_without_locals,
 )
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
+from django_leasequeue.utils.storable_text import make_storable_text
 
 
 class WithoutHidden(Exception):

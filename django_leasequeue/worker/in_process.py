@@ -29,34 +29,35 @@ from django.utils import translation
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobNotRunnable
-from django_leasequeue.jobs.claim import ClaimResult
-from django_leasequeue.jobs.claimed_job import (
+from django_leasequeue.jobs.leases.claim import ClaimResult
+from django_leasequeue.jobs.leases.claimed_job import (
     ClaimedJob,
     group_by_lease_terms,
     new_claim_token,
 )
-from django_leasequeue.jobs.events import TIMEOUT_NEAR
-from django_leasequeue.jobs.queues import shortest_lease
-from django_leasequeue.jobs.why import why_not_runnable
+from django_leasequeue.jobs.rows.events import TIMEOUT_NEAR
+from django_leasequeue.jobs.why.why import why_not_runnable
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Released
+from django_leasequeue.queues.queue_selection import shortest_lease
+from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.tasks import registry
-from django_leasequeue.thread_usage import ThreadUsage
-from django_leasequeue.worker import output
 from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import JobSource
 from django_leasequeue.worker.child.loop import WorkerLoop
-from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.child.stack_replies import reply_in_thread
+from django_leasequeue.worker.connections.database_outage import (
+    IN_TRANSACTION_ERROR_MESSAGE,
+)
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.database_outage import IN_TRANSACTION_ERROR_MESSAGE
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.execution.runs import HeldRuns, Run
+from django_leasequeue.worker.interruption.program_marks import mark_new_programs
 from django_leasequeue.worker.liveness import get_active_watches
-from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting import output
+from django_leasequeue.worker.reporting.drain import DrainProgress
+from django_leasequeue.worker.reporting.log import RELEASED, logger
 from django_leasequeue.worker.run import middleware
-from django_leasequeue.worker.run.program_marks import mark_new_programs
-from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
     JOB_RELEASE_TIMEOUT_SECONDS,
@@ -73,6 +74,7 @@ from django_leasequeue.worker.supervisor.heartbeat import (
 )
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
+from django_leasequeue.worker.wakeups.sleeping import Wakeup
 
 # The main thread wakes up at this interval to handle signals that did not interrupt its wait.
 _SIGNAL_POLL_SECONDS = 0.5

@@ -33,13 +33,13 @@ from typing import Any, Protocol
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.claimed_job import (
+from django_leasequeue.jobs.leases.claimed_job import (
     ClaimedJob,
     group_by_lease_terms,
 )
+from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import FrameLocation
-from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.connections.cancel_requests import Session
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.run.outcome_rules import retry_delay_after_timeout

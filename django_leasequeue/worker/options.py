@@ -8,7 +8,7 @@ import json
 from dataclasses import asdict, dataclass, fields
 
 from django_leasequeue.conf.settings import WORKER_SETTING_MAXIMUMS
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.queues.queue_selection import QueueSelection
 
 # A "suspect" job is one that was running when a worker died. It may have caused the
 # crash, so it must next run alone in its process. A process handles such jobs in one of

@@ -9,10 +9,10 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, NoReturn
 
-from django_leasequeue import loggers
 from django_leasequeue.conf import conf
-from django_leasequeue.worker import output
-from django_leasequeue.worker.log import logger
+from django_leasequeue.utils import loggers
+from django_leasequeue.worker.reporting import output
+from django_leasequeue.worker.reporting.log import logger
 
 
 @contextmanager

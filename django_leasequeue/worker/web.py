@@ -20,21 +20,21 @@ from django.db import OperationalError, connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.worker import output
+from django_leasequeue.worker.connections.database_outage import (
+    IN_TRANSACTION_ERROR_MESSAGE,
+    get_unapplied_migrations,
+)
 from django_leasequeue.worker.connections.job_connections import (
     close_thread_connections,
 )
 from django_leasequeue.worker.connections.statement_timeout import (
     stop_watchdog_when_idle,
 )
-from django_leasequeue.worker.database_outage import (
-    IN_TRANSACTION_ERROR_MESSAGE,
-    get_unapplied_migrations,
-)
-from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
-from django_leasequeue.worker.log import OUTCOME_NAME_BY_LABEL, logger
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting import output
+from django_leasequeue.worker.reporting.drain import DrainProgress
+from django_leasequeue.worker.reporting.log import OUTCOME_NAME_BY_LABEL, logger
 from django_leasequeue.worker.stopping import NOTHING_IS_DUE, StopLevel
 from django_leasequeue.worker.threads import handle_thread_failures, without_tracing
 from django_leasequeue.worker.timed import record_timed_start

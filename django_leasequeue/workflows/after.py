@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from django.db import router
 from django.db.models import Model, QuerySet
 
-from django_leasequeue import routing
-from django_leasequeue.jobs.queues import get_declared_queues
+from django_leasequeue.db import routing
 from django_leasequeue.private_api.querysets import (
     get_cached_results,
     get_explicit_db_alias,
 )
+from django_leasequeue.queues.queue_selection import get_declared_queues
 from django_leasequeue.tasks.job_spec import (
     AfterOption,
     Dependencies,

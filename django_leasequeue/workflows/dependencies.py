@@ -22,8 +22,12 @@ from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobGone, UnknownTask
-from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, sorted_id_batches
-from django_leasequeue.jobs.identity import get_job_lookup_kwargs
+from django_leasequeue.jobs.rows.batching import (
+    BATCH_SIZE,
+    RETRY_SECONDS,
+    sorted_id_batches,
+)
+from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import JobPositionInBatch, PreparedJob
@@ -155,7 +159,7 @@ def _lock_predecessors(
 def _check_job_ids_not_reused(
     rows: QuerySet[Job], identities: list[dict[str, Any]]
 ) -> None:
-    """Raise JobGone if an awaited job was deleted and its id reused; see jobs/identity.py."""
+    """Raise JobGone if an awaited job was deleted and its id reused; see jobs/rows/identity.py."""
     expected = {
         (identity["pk"], identity["nonce"])
         for identity in identities

@@ -3,7 +3,7 @@
 If job B is dispatched with `after=A`, B is a dependent job (or "follower") and A is its
 predecessor.
 
-Usually the transaction that stores A's success unblocks B (db/followers.py). This module
+Usually the transaction that stores A's success unblocks B (db/queries/followers.py). This module
 handles all other cases. After a process has committed that A finished, it checks the
 jobs that still wait for A, through groups.unblock_jobs_with_finished_dependencies().
 Because this happens after the commit, nothing is missed if two processes finish B's last
@@ -28,9 +28,10 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs import action_log, events, row_updates
-from django_leasequeue.jobs.batching import sorted_id_batches
-from django_leasequeue.jobs.columns import JobColumns
+from django_leasequeue.jobs.actions import action_log
+from django_leasequeue.jobs.rows import events, row_updates
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.columns import JobColumns
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, removed_members
 from django_leasequeue.workflows.dependencies import (

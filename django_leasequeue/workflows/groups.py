@@ -25,10 +25,10 @@ from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs.row_updates import unblocked_state_expression
+from django_leasequeue.jobs.rows.row_updates import unblocked_state_expression
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
-from django_leasequeue.validation import check_storable_string
+from django_leasequeue.utils.validation import check_storable_string
 from django_leasequeue.workflows import dependencies, followers
 from django_leasequeue.workflows.dependencies import (
     PLACEHOLDER_GROUP_LABEL,

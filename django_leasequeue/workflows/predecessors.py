@@ -10,12 +10,12 @@ from django.db.models import Expression, ExpressionWrapper, F, Q, QuerySet, Text
 
 from django_leasequeue.exceptions import JobGone, ResultNotStored, Snooze
 from django_leasequeue.fields import BrokenJSON, decode_json_column
-from django_leasequeue.jobs.events import get_result_not_stored_reason
+from django_leasequeue.jobs.rows.events import get_result_not_stored_reason
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.arguments import rebuild_result
-from django_leasequeue.tasks.redaction import REDACT_ALL, Secrets
+from django_leasequeue.tasks.values.arguments import rebuild_result
+from django_leasequeue.tasks.values.redaction import REDACT_ALL, Secrets
 from django_leasequeue.workflows.dependencies import (
     REMOVED_STATUS,
     UNFINISHED_STATUSES,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from django.db.models import Count, F, Max, Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs import events
-from django_leasequeue.jobs.batching import BATCH_SIZE, sorted_id_batches
-from django_leasequeue.jobs.retry_order import DependencyNode
-from django_leasequeue.jobs.selection import without_ordering
+from django_leasequeue.jobs.actions.retry_order import DependencyNode
+from django_leasequeue.jobs.actions.selection import without_ordering
+from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.rows.batching import BATCH_SIZE, sorted_id_batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, followers
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_leasequeue.admin import job_search
+from django_leasequeue.admin.job_list import job_search
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import search
 from django_leasequeue.models import Step

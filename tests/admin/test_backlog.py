@@ -11,11 +11,12 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.db.models import F
 
-from django_leasequeue.admin import base, job_range
-from django_leasequeue.admin.jobs import JobAdmin
+from django_leasequeue.admin import base
+from django_leasequeue.admin.job_list import job_range
+from django_leasequeue.admin.jobs.job_admin import JobAdmin
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import batching
-from django_leasequeue.management import job_actions
+from django_leasequeue.jobs.rows import batching
+from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import GroupWait, Job, Queue
 from django_leasequeue.monitoring import backlog
 from django_leasequeue.states import Blocked

@@ -8,8 +8,8 @@ from django.core.management import CommandError, call_command
 from django.utils import translation
 
 from django_leasequeue.admin import display
-from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.models import Queue
+from django_leasequeue.utils.bidi import escape_bidi_controls
 from tests.admin.pages import JOBS, QUEUES, page
 from tests.browser import markup_rows
 from tests.browser.pages import crawl

@@ -15,13 +15,16 @@ from django.urls import path
 from django.utils.html import strip_tags
 
 from django_leasequeue import db, monitoring
-from django_leasequeue.admin import JobAdmin, dashboard, queue_rows
+from django_leasequeue.admin import JobAdmin
+from django_leasequeue.admin.dashboard import dashboard
+from django_leasequeue.admin.queues import queue_rows
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
-from django_leasequeue.monitoring import current, run_counts
+from django_leasequeue.monitoring import current
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.trends import floor_to_minute
+from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import Blocked
-from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, page_queries
 from tests.support.factories import JobFactory, make_worker
@@ -516,7 +519,7 @@ def test_database_error_returns_503(admin_client, caplog, monkeypatch):
     def refused(*args, **kwargs):
         raise OperationalError("gone")
 
-    monkeypatch.setattr("django_leasequeue.admin.dashboard.overview", refused)
+    monkeypatch.setattr("django_leasequeue.admin.dashboard.dashboard.overview", refused)
     for url in (DASHBOARD, REGION):
         response = admin_client.get(url)
         assert response.status_code == 503

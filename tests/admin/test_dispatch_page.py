@@ -18,7 +18,7 @@ from django.utils import translation
 from django.views.debug import ExceptionReporter
 
 from django_leasequeue import Dedup, every
-from django_leasequeue.admin import dispatch_page
+from django_leasequeue.admin.dispatch import dispatch_page
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule, Submission
 from django_leasequeue.testing import run_jobs

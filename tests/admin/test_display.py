@@ -5,7 +5,7 @@ import re
 from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Cancelled
-from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
+from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import create_step, field_text, get_job_page, page
 from tests.support.factories import JobFactory

@@ -5,10 +5,11 @@ from html import unescape
 
 import pytest
 
-from django_leasequeue.admin import JobAdmin, base, job_range
+from django_leasequeue.admin import JobAdmin, base
+from django_leasequeue.admin.job_list import job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring import error_groups, known_errors
+from django_leasequeue.monitoring.errors import error_groups, known_errors
 from tests.admin.actions import (
     confirm_action,
     grant_permissions,

@@ -6,7 +6,7 @@ import pytest
 from django.core.management import call_command
 
 from django_leasequeue import every
-from django_leasequeue.admin.schedules import ScheduleAdmin
+from django_leasequeue.admin.schedules.schedule_admin import ScheduleAdmin
 from django_leasequeue.testing import run_jobs
 from tests.admin.pages import JOBS, page
 from tests.support.job_rows import temporary_task

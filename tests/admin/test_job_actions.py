@@ -13,10 +13,11 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
 
-from django_leasequeue.admin import JobAdmin, job_actions
-from django_leasequeue.jobs import batching
+from django_leasequeue.admin import JobAdmin
+from django_leasequeue.admin.actions import job_actions
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job, Worker
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.actions import (
     confirm_action,
     confirmation_rows,
@@ -448,7 +449,7 @@ def test_database_error_during_action_is_reported(admin_client, caplog):
             OperationalError("as the test asked"), times=99, match=write
         ),
     ):
-        patch.setattr("django_leasequeue.jobs.batching.RETRY_SECONDS", 0.0)
+        patch.setattr("django_leasequeue.jobs.rows.batching.RETRY_SECONDS", 0.0)
         html = confirm_action(admin_client, html)
     assert "3 jobs may not have been changed because of a database error" in html
     assert "as the test asked" in caplog.text

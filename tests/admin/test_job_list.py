@@ -5,10 +5,11 @@ from datetime import timedelta
 
 import pytest
 
-from django_leasequeue.admin import JobAdmin, base, job_range
+from django_leasequeue.admin import JobAdmin, base
+from django_leasequeue.admin.job_list import job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import (
     JOBS,
     NOON,

@@ -7,7 +7,8 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.admin import JobAdmin, base, job_range
+from django_leasequeue.admin import JobAdmin, base
+from django_leasequeue.admin.job_list import job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
 from tests.admin.pages import (

@@ -6,7 +6,8 @@ import pytest
 from django.contrib.auth.models import Permission
 from django.db import connection
 
-from django_leasequeue.admin import base, job_search
+from django_leasequeue.admin import base
+from django_leasequeue.admin.job_list import job_search
 from django_leasequeue.jobs import search
 from django_leasequeue.models import Job
 from tests.admin.actions import hidden_fields, request_action

@@ -14,16 +14,18 @@ from django.db.models import Value
 from django.utils import timezone
 from django.utils.html import escape, strip_tags
 
-from django_leasequeue import Concurrency, Dedup, time_formats
-from django_leasequeue.admin import JobAdmin, WorkerAdmin, display, job_page
+from django_leasequeue import Concurrency, Dedup
+from django_leasequeue.admin import JobAdmin, WorkerAdmin, display
+from django_leasequeue.admin.jobs import job_page
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import annotate_dedup_window_and_expiry, holds_dedup_id
-from django_leasequeue.jobs.causes import load_job_diagnostics
-from django_leasequeue.jobs.why import explain_job
+from django_leasequeue.jobs.why.causes import load_job_diagnostics
+from django_leasequeue.jobs.why.why import explain_job
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
+from django_leasequeue.utils import time_formats
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import (
     JOBS,

@@ -6,7 +6,8 @@ import pytest
 from django.urls import reverse
 
 from django_leasequeue import Group, chain
-from django_leasequeue.admin import JobAdmin, job_resume
+from django_leasequeue.admin import JobAdmin
+from django_leasequeue.admin.workflows import job_resume
 from django_leasequeue.models import Job
 from django_leasequeue.workflows.resume_plan import ReadLimit
 from tests.admin.actions import grant_permissions, log_entries, request_action

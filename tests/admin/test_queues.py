@@ -10,12 +10,12 @@ from django.contrib.auth.models import Permission
 from django.urls import reverse_lazy
 from django.utils.html import strip_tags
 
-from django_leasequeue.admin.dashboard import DASHBOARD_URL_NAME
+from django_leasequeue.admin.dashboard.dashboard import DASHBOARD_URL_NAME
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import moving_clock
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import (
     JOBS,
@@ -111,7 +111,7 @@ def test_counts_link_to_their_jobs(admin_client):
 
 def test_counts_are_bounded(admin_client, monkeypatch):
     patch_monitoring_limits(monkeypatch, MAX_JOB_COUNT=2)
-    monkeypatch.setattr("django_leasequeue.admin.queue_rows.MAX_JOB_COUNT", 2)
+    monkeypatch.setattr("django_leasequeue.admin.queues.queue_rows.MAX_JOB_COUNT", 2)
     JobFactory.create_batch(4, queue="mail")
     assert strip_tags(get_cells(admin_client, "mail")["ready"]) == "2 or more"
     few = len(page_queries(admin_client, QUEUES))

@@ -10,10 +10,10 @@ from django.contrib.auth.models import Permission
 
 from django_leasequeue import cron, every
 from django_leasequeue.admin import base
-from django_leasequeue.admin.schedule_form import ScheduleForm
+from django_leasequeue.admin.schedules.schedule_form import ScheduleForm
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import field_text, page, page_queries
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row

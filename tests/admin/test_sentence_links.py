@@ -10,7 +10,7 @@ from django.utils.html import strip_tags
 
 from django_leasequeue import Concurrency
 from django_leasequeue.models import Queue
-from django_leasequeue.worker.child.dependency_checker import DependencyChecker
+from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import JOBS, QUEUES, WORKERS, get_job_page, page
 from tests.support.factories import JobFactory, make_worker

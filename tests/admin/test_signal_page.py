@@ -6,7 +6,7 @@ import pytest
 from django.db import DatabaseError, connection, connections
 from django.test import Client
 
-from django_leasequeue.admin import signal_page
+from django_leasequeue.admin.jobs import signal_page
 from django_leasequeue.models import Job
 from tests.admin.actions import (
     confirm_action,

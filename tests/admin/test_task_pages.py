@@ -8,12 +8,12 @@ import pytest
 from django.test import Client
 from django.utils import timezone
 
-from django_leasequeue.admin import task_pages
-from django_leasequeue.admin.task_charts import Measure, build_task_charts
+from django_leasequeue.admin.tasks import task_pages
+from django_leasequeue.admin.tasks.task_charts import Measure, build_task_charts
 from django_leasequeue.models import RunCount
-from django_leasequeue.monitoring import run_counts
-from django_leasequeue.monitoring.task_history import DAY, WEEK, TaskHistory
-from django_leasequeue.run_stats import RunStats
+from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.runs.run_stats import RunStats
+from django_leasequeue.monitoring.runs.task_history import DAY, WEEK, TaskHistory
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import JOBS, get_job_page, page, page_queries
 from tests.support.factories import JobFactory

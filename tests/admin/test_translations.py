@@ -7,7 +7,7 @@ import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.utils.html import strip_tags
 
-from django_leasequeue.admin import dispatch_page
+from django_leasequeue.admin.dispatch import dispatch_page
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Tally
 from django_leasequeue.tasks.manual import ManualTask
@@ -54,7 +54,9 @@ STATES = (
 @pytest.fixture(autouse=True)
 def no_declared_names(monkeypatch):
     """Hide the registered tasks and their queues, which depend on which tests were imported."""
-    monkeypatch.setattr("django_leasequeue.admin.queues.get_declared_queues", set)
+    monkeypatch.setattr(
+        "django_leasequeue.admin.queues.queue_admin.get_declared_queues", set
+    )
     monkeypatch.setattr("django_leasequeue.tasks.registry.get_task_names", list)
 
 

@@ -17,7 +17,7 @@ from django_leasequeue.models import (
     Tally,
     Worker,
 )
-from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.states import Status
 
 MAIL_TASK, STOCK_TASK, REPORT_TASK, STOCKTAKE_TASK, MONTHLY_REPORT_TASK = (

@@ -3,7 +3,7 @@
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from django_leasequeue.admin import dashboard
+from django_leasequeue.admin.dashboard import dashboard
 from django_leasequeue.db import database_now
 from django_leasequeue.models import Tally
 from django_leasequeue.monitoring.trends import MINUTE, floor_to_minute

@@ -8,7 +8,7 @@ from celery.exceptions import ChordError, Reject, TimeoutError
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_leasequeue.contrib.celery import chord_parts
+from django_leasequeue.contrib.celery.canvas import chord_parts
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash

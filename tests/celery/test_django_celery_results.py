@@ -14,7 +14,7 @@ from django.contrib import admin
 from django.db import connection
 from django.test import modify_settings
 
-from django_leasequeue.contrib.celery import limits
+from django_leasequeue.contrib.celery.run import limits
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
 from tests.celery import fresh_app

@@ -13,9 +13,9 @@ from django.test.utils import CaptureQueriesContext
 from django.utils.timezone import now
 
 from django_leasequeue import run_job
-from django_leasequeue.contrib.celery import ending as hooks
+from django_leasequeue.contrib.celery.canvas import ending as hooks
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import get_current_run
+from django_leasequeue.contrib.celery.run.runs import get_current_run
 from django_leasequeue.models import Job
 from django_leasequeue.testing import simulate_crash, simulate_lost_lease
 from django_leasequeue.worker.run import outage_retry

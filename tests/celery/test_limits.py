@@ -10,8 +10,9 @@ from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 
 from django_leasequeue import clock
-from django_leasequeue.contrib.celery import limits, registration
-from django_leasequeue.contrib.celery.runs import get_current_run
+from django_leasequeue.contrib.celery import registration
+from django_leasequeue.contrib.celery.run import limits
+from django_leasequeue.contrib.celery.run.runs import get_current_run
 from django_leasequeue.models import Job
 from tests.celery.helpers import get_job, run_all
 from tests.celery.shop.tasks import echo

@@ -14,9 +14,9 @@ from celery.utils.nodenames import default_nodename
 from django.db import OperationalError, connection
 from django.utils import timezone
 
-from django_leasequeue.contrib.celery import worker_signals
-from django_leasequeue.worker import log
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.contrib.celery.run import worker_signals
+from django_leasequeue.worker.reporting import log
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests.celery.shop import worker_tasks
 from tests.support.workers import options

@@ -10,7 +10,7 @@ from django.contrib.auth.models import Group
 from django.db import IntegrityError, transaction
 
 from django_leasequeue.contrib.celery import registration
-from django_leasequeue.contrib.celery.runs import get_current_run
+from django_leasequeue.contrib.celery.run.runs import get_current_run
 from django_leasequeue.models import Job
 from tests.celery.helpers import get_delay, get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, retry_until, total

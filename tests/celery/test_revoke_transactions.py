@@ -10,7 +10,7 @@ import pytest
 from celery import group, signals
 from django.db import connection, connections, transaction
 
-from django_leasequeue.contrib.celery import ending
+from django_leasequeue.contrib.celery.canvas import ending
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.extensions import dispatch_prepared
 from tests.celery.helpers import get_job, get_statuses, run_all

@@ -15,7 +15,7 @@ from celery.worker.request import Request
 from django.db import IntegrityError
 
 from django_leasequeue import Cancel, Retry, Snooze
-from django_leasequeue.contrib.celery import worker_signals
+from django_leasequeue.contrib.celery.run import worker_signals
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
 from django_leasequeue.worker.run.stacks import format_run_stack

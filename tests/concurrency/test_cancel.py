@@ -4,8 +4,8 @@ import pytest
 from django.conf import settings
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import cancel as cancel_module
-from django_leasequeue.jobs.cancel import _cancel_batch
+from django_leasequeue.jobs.actions import cancel as cancel_module
+from django_leasequeue.jobs.actions.cancel import _cancel_batch
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory

@@ -5,9 +5,9 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_leasequeue import Dedup
-from django_leasequeue.jobs import change as change_module
-from django_leasequeue.jobs import dedup_takeover, duplicates
-from django_leasequeue.management import job_actions
+from django_leasequeue.jobs.actions import change as change_module
+from django_leasequeue.jobs.dispatch import dedup_takeover, duplicates
+from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory

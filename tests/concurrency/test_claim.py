@@ -12,7 +12,7 @@ from django.db import connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import recovery
+from django_leasequeue.jobs.leases import recovery
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status

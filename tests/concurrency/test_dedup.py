@@ -10,8 +10,8 @@ from django.db import connection, transaction
 from django_leasequeue import Dedup, db
 from django_leasequeue import dedup as dedup_module
 from django_leasequeue.db import DatabaseNow, locks
-from django_leasequeue.jobs import duplicates, insert
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.dispatch import duplicates, insert
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
@@ -521,7 +521,7 @@ def test_no_dispatch_is_lost_between_runs():
 def test_batches_in_opposite_order_do_not_deadlock(kind, inside, monkeypatch):
     """Both batches succeed, with one job per dedup id and job ids in batch order."""
     # Use small chunks, because two single statements would rarely overlap.
-    monkeypatch.setattr("django_leasequeue.jobs.insert.MAX_ROWS_PER_INSERT", 2)
+    monkeypatch.setattr("django_leasequeue.jobs.dispatch.insert.MAX_ROWS_PER_INSERT", 2)
     rounds, size = 3 * REPEAT_FACTOR, 24
     gate = threading.Barrier(2)
     deadlocks = []

@@ -16,8 +16,8 @@ from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import duplicates
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.dispatch import duplicates
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory

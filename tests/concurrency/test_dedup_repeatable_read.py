@@ -11,9 +11,9 @@ from django.conf import settings
 from django.db import connection, transaction
 
 from django_leasequeue import Dedup
-from django_leasequeue.db import deletes
-from django_leasequeue.jobs import dedup_pass
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.db.queries import deletes
+from django_leasequeue.jobs.dispatch import dedup_pass
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller

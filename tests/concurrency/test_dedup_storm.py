@@ -9,7 +9,7 @@ from django.db.models import Count
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import Dedup
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.helpers import (

@@ -4,7 +4,7 @@ import pytest
 from django.conf import settings
 
 from django_leasequeue import Concurrency, Dedup
-from django_leasequeue.jobs import supersede
+from django_leasequeue.jobs.dispatch import supersede
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.helpers import DEADLINE, paused

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import DispatchConflict
-from django_leasequeue.jobs import insert
+from django_leasequeue.jobs.dispatch import insert
 from django_leasequeue.models import Job
 from tests.models import Effect
 from tests.support.helpers import in_thread, run_together, together
@@ -33,7 +33,7 @@ def test_concurrent_batches_get_their_own_ids(step, monkeypatch):
     """
     monkeypatch.setattr(insert, "MAX_ROWS_PER_INSERT", 20)
     # On MySQL, full chunks are then inserted with JSON_TABLE and the last one with VALUES.
-    monkeypatch.setattr("django_leasequeue.db.inserts._MIN_JSON_TABLE_ROWS", 20)
+    monkeypatch.setattr("django_leasequeue.db.queries.inserts._MIN_JSON_TABLE_ROWS", 20)
 
     def dispatch(number):
         if not connection.features.can_return_rows_from_bulk_insert:

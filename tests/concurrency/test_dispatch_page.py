@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 from django.test import Client
 
-from django_leasequeue.admin import dispatch_page
+from django_leasequeue.admin.dispatch import dispatch_page
 from django_leasequeue.models import Job, Submission
 from django_leasequeue.tasks.manual import ManualTask
 from tests.support.callers import caller

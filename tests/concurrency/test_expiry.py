@@ -7,7 +7,8 @@ import pytest
 from django.db import DatabaseError, connection
 
 from django_leasequeue import Dedup, db
-from django_leasequeue.jobs import duplicates, expiry
+from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.testing import moving_clock

@@ -9,14 +9,14 @@ from django.db import connection
 from django.db.models.sql import DeleteQuery
 
 from django_leasequeue import Group, chain, db
-from django_leasequeue.db.followers import FollowerStatements
+from django_leasequeue.db.queries.followers import FollowerStatements
 from django_leasequeue.exceptions import JobGone
-from django_leasequeue.jobs import settle as settle_module
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases import settle as settle_module
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
-from django_leasequeue.worker.child import dependency_checker
+from django_leasequeue.worker.chores import dependency_checker
 from django_leasequeue.worker.connections.statement_timeout import (
     remove_statement_timeout,
 )

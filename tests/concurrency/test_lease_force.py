@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 from django.conf import settings
 
-from django_leasequeue.jobs import lease
-from django_leasequeue.jobs import settle as settle_module
+from django_leasequeue.jobs.leases import lease
+from django_leasequeue.jobs.leases import settle as settle_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Snoozed, Succeeded
 from tests.admin.actions import confirm_action, request_action

@@ -6,8 +6,8 @@ import pytest
 from django.db import connection  # noqa: F401 - for the skips
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.lease import RenewalResult
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.lease import RenewalResult
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status

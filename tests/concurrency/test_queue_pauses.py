@@ -8,9 +8,9 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.queue_pauses import clear_ended_pauses
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_pauses import clear_ended_pauses
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread

@@ -6,8 +6,8 @@ import uuid
 import pytest
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from tests import tasks
 from tests.support.factories import JobFactory

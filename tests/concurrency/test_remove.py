@@ -3,8 +3,8 @@
 import pytest
 from django.conf import settings
 
-from django_leasequeue.db import deletes
-from django_leasequeue.jobs import remove as remove_module
+from django_leasequeue.db.queries import deletes
+from django_leasequeue.jobs.actions import remove as remove_module
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together

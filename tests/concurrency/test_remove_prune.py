@@ -8,8 +8,10 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import Dedup, db
-from django_leasequeue.db import DatabaseNow, deletes
-from django_leasequeue.jobs import duplicates, remove
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db.queries import deletes
+from django_leasequeue.jobs.actions import remove
+from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller

@@ -4,8 +4,9 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue import Group, chain
-from django_leasequeue.jobs import resume, retry
+from django_leasequeue.jobs.actions import retry
 from django_leasequeue.models import Job
+from django_leasequeue.workflows import resume
 from tests.support.helpers import in_thread, paused, together
 from tests.support.job_rows import isolation, locked
 from tests.support.workflows import dispatch, finish, pks, select, spec, states

@@ -8,9 +8,10 @@ from django.db import connection, transaction
 
 from django_leasequeue import db, dedup
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import batching, dedup_takeover
-from django_leasequeue.jobs import retry as retry_module
-from django_leasequeue.jobs.retry import _retry_batch
+from django_leasequeue.jobs.actions import retry as retry_module
+from django_leasequeue.jobs.actions.retry import _retry_batch
+from django_leasequeue.jobs.dispatch import dedup_takeover
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.admin.actions import perform_action

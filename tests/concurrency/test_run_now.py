@@ -3,7 +3,7 @@
 import pytest
 from django.conf import settings
 
-from django_leasequeue.jobs import retry
+from django_leasequeue.jobs.actions import retry
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused

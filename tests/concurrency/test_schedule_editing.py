@@ -4,7 +4,7 @@ import pytest
 from django.db import OperationalError, connection
 from django.db.models import QuerySet
 
-from django_leasequeue.jobs import dispatch
+from django_leasequeue.jobs.dispatch import dispatch
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import firing
 from tests.support.callers import caller

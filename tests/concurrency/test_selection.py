@@ -4,8 +4,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from django_leasequeue.jobs import batching
-from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller

@@ -7,7 +7,7 @@ import pytest
 from django.db import OperationalError, connection
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind

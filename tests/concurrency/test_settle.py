@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import SettleResult, SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Status

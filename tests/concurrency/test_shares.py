@@ -7,7 +7,8 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.jobs import expiry, selection
+from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.actions import selection
 from django_leasequeue.models import Job
 from django_leasequeue.shares import moves
 from django_leasequeue.shares.moves import MoveWriter

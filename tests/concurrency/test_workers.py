@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 from django.db import connection
 
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from django_leasequeue.worker.supervisor.heartbeat import generate_worker_name
 from tests import tasks

@@ -18,7 +18,7 @@ from django_leasequeue import Dedup, Rate, db, every
 from django_leasequeue.checks.servers import check_group_replication
 from django_leasequeue.db import errors
 from django_leasequeue.exceptions import DispatchConflict
-from django_leasequeue.jobs import lease
+from django_leasequeue.jobs.leases import lease
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import Blocked
 from django_leasequeue.steps import records

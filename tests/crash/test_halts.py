@@ -8,11 +8,12 @@ from datetime import timedelta
 
 import pytest
 
-from django_leasequeue import db, thread_usage
+from django_leasequeue import db
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring.health import Limits, health
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.queues import thread_usage
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import child_process, heartbeat
 from django_leasequeue.worker.supervisor.supervisor import Supervisor

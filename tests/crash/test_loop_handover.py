@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.worker.supervisor.child_process import can_measure_memory
 from tests.support.helpers import DEADLINE

@@ -7,7 +7,7 @@ import sys
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, Job
-from django_leasequeue.worker.child.pruner import Pruner
+from django_leasequeue.worker.chores.pruner import Pruner
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, worker_environment
 from tests.support.job_rows import table

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from django.db import connection
 
-from django_leasequeue.monitoring import run_counts
-from django_leasequeue.monitoring.task_history import WEEK, read_task_history
+from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.runs.task_history import WEEK, read_task_history
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually

@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_leasequeue import clock
 from django_leasequeue.states import Status
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.supervisor import Supervisor

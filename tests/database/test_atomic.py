@@ -19,8 +19,8 @@ from django.db import (
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.error_list import append_error
-from django_leasequeue.jobs.settle import SettleResult, SettleStatus
+from django_leasequeue.jobs.errors.error_list import append_error
+from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,

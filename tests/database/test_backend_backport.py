@@ -72,7 +72,7 @@ import sys
 sys.modules["django_tasks"] = None
 import django
 django.setup()
-import django_leasequeue.worker.child.executor
+import django_leasequeue.worker.execution.executor
 print("started")
 import django_leasequeue.backend
 """

@@ -432,7 +432,8 @@ def test_shutdown_logs_skipped_and_unfinished_callbacks(
     blocking_callback, caplog, monkeypatch
 ):
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.executor._SHUTDOWN_CALLBACK_WAIT_SECONDS", 0.01
+        "django_leasequeue.worker.execution.executor._SHUTDOWN_CALLBACK_WAIT_SECONDS",
+        0.01,
     )
     working = ExecutorHarness()
     with temporary_task(echo, on_success=blocking_callback) as task:

@@ -12,9 +12,9 @@ from asgiref.sync import async_to_sync
 from django.db import transaction
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.tasks import add

@@ -8,12 +8,12 @@ import pytest
 from django_leasequeue import Cancel, Dedup, run_job
 from django_leasequeue.exceptions import JobWasCancelled
 from django_leasequeue.history import Kind
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
-from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
+from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER
 from tests.support.job_rows import capture_statements, claim, row, temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -12,9 +12,10 @@ from django.test import override_settings
 from django_leasequeue import Concurrency, Dedup, dispatched_by
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import batching, change, events
+from django_leasequeue.jobs.actions import change
+from django_leasequeue.jobs.rows import batching, events
 from django_leasequeue.models import Job
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (

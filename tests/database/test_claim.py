@@ -10,10 +10,10 @@ from django.db import DatabaseError, connection
 
 from django_leasequeue import clock
 from django_leasequeue.db import MAX_WORKER_IDS_LENGTH, DatabaseNow, database_now
-from django_leasequeue.jobs import claim as claim_module
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.leases import claim as claim_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_leasequeue.claim_order import (
+from django_leasequeue.db.claim_order import (
     CLAIM_ORDER,
     claim_sort_key,
     due_earlier_condition,

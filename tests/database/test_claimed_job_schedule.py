@@ -6,9 +6,12 @@ from uuid import uuid4
 import pytest
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.claim import ClaimRequest, find_jobs_claimed_with_token
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.leases.claim import (
+    ClaimRequest,
+    find_jobs_claimed_with_token,
+)
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.worker.supervisor.killed_runs import load_claimed_job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim

@@ -10,8 +10,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child import claimer as claimer_module
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database_outage import DatabaseReachability
-from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
+from django_leasequeue.worker.wakeups.sleeping import Wakeup
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import capture_statements, read_only_error, row

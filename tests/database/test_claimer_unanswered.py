@@ -11,8 +11,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.connections import statement_timeout
-from django_leasequeue.worker.database_outage import DatabaseReachability
-from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
+from django_leasequeue.worker.wakeups.sleeping import Wakeup
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually

@@ -9,7 +9,6 @@ from django.db import connection, transaction
 from django_leasequeue import Concurrency, Dedup, db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Slots
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -19,6 +18,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually

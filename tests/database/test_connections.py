@@ -23,8 +23,8 @@ from django_leasequeue import Retry, Snooze
 from django_leasequeue.db import transactions
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed, Succeeded
 from django_leasequeue.worker.connections import sessions
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
 from django_leasequeue.worker.connections.job_connections import JobConnections
-from django_leasequeue.worker.database_outage import DatabaseReachability
 from tests.models import Effect
 from tests.support.helpers import eventually, failing_statements, in_thread, together
 from tests.support.task_runs import arun, run

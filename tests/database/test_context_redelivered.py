@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue import Retry, Snooze
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease

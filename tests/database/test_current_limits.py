@@ -9,7 +9,7 @@ from django.db import transaction
 from django_leasequeue import Concurrency, Rate
 from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.concurrency import Limit, get_job_limits
-from django_leasequeue.management import job_actions
+from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup
-from django_leasequeue.jobs import duplicates, insert
+from django_leasequeue.jobs.dispatch import duplicates, insert
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import capture_statements, claim, settle_with_retry, table

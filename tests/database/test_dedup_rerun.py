@@ -8,7 +8,7 @@ from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import duplicates
+from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import (
     Cancelled,

@@ -23,7 +23,7 @@ from django.urls import path
 
 from django_leasequeue import Dedup, jobs
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
-from django_leasequeue.jobs import duplicates
+from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect

@@ -17,7 +17,7 @@ from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks.values import serialization
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (

@@ -16,7 +16,7 @@ from django_leasequeue import Dedup, JobSpec, db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
-from django_leasequeue.jobs import insert
+from django_leasequeue.jobs.dispatch import insert
 from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect

@@ -29,7 +29,7 @@ from django_leasequeue.models import (
 )
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
-from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.runs import run_counts
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import create_schedule
 from tests.tasks import add

@@ -7,12 +7,12 @@ from django.db import connection
 from django.db.models import TextField, Value
 
 from django_leasequeue.db import DatabaseNow, database_now, force_index_scans
-from django_leasequeue.jobs import selection
-from django_leasequeue.jobs.error_filter import ErrorFilter, read_current_errors
-from django_leasequeue.jobs.error_list import WORKERS_LOST_CLASS_PATH
+from django_leasequeue.jobs.actions import selection
+from django_leasequeue.jobs.errors.error_filter import ErrorFilter, read_current_errors
+from django_leasequeue.jobs.errors.error_list import WORKERS_LOST_CLASS_PATH
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.monitoring import error_groups
-from django_leasequeue.monitoring.error_candidates import (
+from django_leasequeue.monitoring.errors import error_groups
+from django_leasequeue.monitoring.errors.error_candidates import (
     find_failed_jobs,
     find_pending_jobs,
 )

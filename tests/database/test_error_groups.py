@@ -11,11 +11,11 @@ from django.db.models import QuerySet
 
 from django_leasequeue import Retry
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.management import job_actions
+from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import Dependency, Job, KnownError, Tally
-from django_leasequeue.monitoring import error_groups, known_errors
+from django_leasequeue.monitoring.errors import error_groups, known_errors
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child.pruner import FinishedJobCounter
+from django_leasequeue.worker.chores.pruner import FinishedJobCounter
 from tests.support.errors import (
     TASK,
     build_error,

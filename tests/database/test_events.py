@@ -6,7 +6,8 @@ import pytest
 
 from django_leasequeue import Concurrency, dispatched_by
 from django_leasequeue.db import expressions
-from django_leasequeue.jobs import cancel, events
+from django_leasequeue.jobs.actions import cancel
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Released, Succeeded
 from tests.support.factories import JobFactory

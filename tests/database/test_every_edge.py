@@ -9,7 +9,7 @@ from django.test import override_settings
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,

@@ -10,14 +10,15 @@ from django.db import connection
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.settle import SettleResult, SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.signals import job_started
 from django_leasequeue.states import Status
 from django_leasequeue.worker import options
-from django_leasequeue.worker.child import claimer, executor
+from django_leasequeue.worker.child import claimer
+from django_leasequeue.worker.execution import executor
 from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.stopping import StopLevel
 from tests import tasks

@@ -10,14 +10,14 @@ from django.db import IntegrityError, connection, transaction
 from django_leasequeue import Discard, Snooze
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.jobs.claimed_job import group_by_lease_terms
+from django_leasequeue.jobs.leases.claimed_job import group_by_lease_terms
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child.runs import HeldRuns, Run
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.execution.runs import HeldRuns, Run
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.run import atomic
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.support.executor import ExecutorHarness

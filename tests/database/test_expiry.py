@@ -19,10 +19,10 @@ from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.testing import moving_clock, run_jobs
 from django_leasequeue.worker import in_process
 from django_leasequeue.worker.child.claimer import Claimer
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
 from django_leasequeue.worker.connections.statement_timeout import (
     remove_statement_timeout,
 )
-from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.admin.actions import hidden_fields, request_action
 from tests.admin.pages import JOBS

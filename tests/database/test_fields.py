@@ -20,9 +20,9 @@ from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.fields import BrokenJSON, UTCDateTimeField
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import RetryLater
+from django_leasequeue.queues.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
 from tests.support.job_rows import claim

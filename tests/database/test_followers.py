@@ -14,7 +14,7 @@ from django_leasequeue.monitoring import figures
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.child import dependency_checker
+from django_leasequeue.worker.chores import dependency_checker
 from django_leasequeue.workflows import followers, groups
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (

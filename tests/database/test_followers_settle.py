@@ -4,7 +4,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue import Group, Rate, chain
-from django_leasequeue.db import followers
+from django_leasequeue.db.queries import followers
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
 from django_leasequeue.states import Blocked

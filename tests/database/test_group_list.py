@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring import group_list
+from django_leasequeue.workflows.reports import group_list
 from tests.support.factories import JobFactory
 from tests.tasks import add
 

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import (
     Cancelled,

@@ -9,8 +9,8 @@ from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Worker
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor.heartbeat import (
     HEARTBEAT_INTERVAL_SECONDS,

@@ -13,7 +13,7 @@ from django_leasequeue.backoff import Fixed
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.history import Kind
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs

@@ -15,19 +15,20 @@ from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.db import notify
 from django_leasequeue.models import Worker
-from django_leasequeue.worker.child import idle, idle_watch, loop
-from django_leasequeue.worker.child.idle_watch import ChangeDetectingSleep
+from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.connections.statement_timeout import (
     remove_statement_timeout,
 )
 from django_leasequeue.worker.in_process import InProcessWorker
-from django_leasequeue.worker.sleeping import (
+from django_leasequeue.worker.stopping import StopLevel
+from django_leasequeue.worker.wakeups import idle, idle_watch
+from django_leasequeue.worker.wakeups.idle_watch import ChangeDetectingSleep
+from django_leasequeue.worker.wakeups.sleeping import (
     FALLBACK_POLL_SECONDS,
     IdleSleep,
     PollBackoff,
     Wakeup,
 )
-from django_leasequeue.worker.stopping import StopLevel
 from tests.support.factories import make_worker
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options

@@ -16,7 +16,7 @@ from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import Status
 from django_leasequeue.worker import in_process
-from django_leasequeue.worker.child.pruner import Pruner
+from django_leasequeue.worker.chores.pruner import Pruner
 from tests import tasks
 from tests.models import Effect
 from tests.support.factories import JobFactory

@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.db.inserts import fetch_inserted_ids
+from django_leasequeue.db.queries.inserts import fetch_inserted_ids
 from django_leasequeue.models import Job
 from tests.support.job_rows import capture_statements
 
@@ -131,7 +131,7 @@ def test_empty_list_sends_no_statement():
 
 def test_insert_is_split_at_parameter_limit(monkeypatch):
     """The rows are inserted in order across several statements."""
-    limit = "django_leasequeue.db.inserts._get_max_query_parameters"
+    limit = "django_leasequeue.db.queries.inserts._get_max_query_parameters"
     monkeypatch.setattr(limit, lambda _: 8)
     new = [row_due_in(n) for n in range(5)]
     with capture_statements() as sent:

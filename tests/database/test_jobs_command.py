@@ -13,13 +13,14 @@ from django.utils import translation
 
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import batching, search
-from django_leasequeue.management import job_reports, stats_report
+from django_leasequeue.jobs import search
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.management.commands.jobs import SUBCOMMANDS
+from django_leasequeue.management.reports import job_reports, stats_report
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import NOON, create_step, patch_monitoring_limits
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing_statements
@@ -134,7 +135,7 @@ def test_workers_fit_a_narrow_terminal(jobs, monkeypatch):
 
 
 def test_why_reports_capped_count(jobs, monkeypatch):
-    monkeypatch.setattr("django_leasequeue.jobs.why.MAX_COUNTED_GROUP_JOBS", 2)
+    monkeypatch.setattr("django_leasequeue.jobs.why.why.MAX_COUNTED_GROUP_JOBS", 2)
     JobFactory.create_batch(3, group="import")
     job = GroupWait.objects.create(job=JobFactory(blocked=2), group="import").job
     assert "more than 2 unfinished jobs" in jobs("why", job.pk).out
@@ -918,7 +919,7 @@ def test_state_ready_points_to_the_jobs_of_paused_queues(jobs, command):
 
 def test_limit_may_exceed_its_default(jobs, monkeypatch):
     monkeypatch.setattr(
-        "django_leasequeue.management.job_actions.MAX_JOBS_PER_ACTION", 1
+        "django_leasequeue.management.actions.job_actions.MAX_JOBS_PER_ACTION", 1
     )
     JobFactory.create_batch(3, failed=True)
     jobs("delete", "--status=failed", "--limit=2", "--yes")

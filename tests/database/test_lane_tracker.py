@@ -8,8 +8,8 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 
 from django_leasequeue import Rate, db
-from django_leasequeue.db import lane_tracker
-from django_leasequeue.db.lane_tracker import MAX_EARLY_JOBS
+from django_leasequeue.db.snapshots import lane_tracker
+from django_leasequeue.db.snapshots.lane_tracker import MAX_EARLY_JOBS
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Blocked
 from tests.support.factories import JobFactory

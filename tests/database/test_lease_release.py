@@ -7,7 +7,7 @@ import pytest
 from django.db import DatabaseError, connection
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import lease
+from django_leasequeue.jobs.leases import lease
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory

@@ -7,8 +7,8 @@ from django.db import DatabaseError, connection
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import lease
-from django_leasequeue.jobs.lease import RenewalResult
+from django_leasequeue.jobs.leases import lease
+from django_leasequeue.jobs.leases.lease import RenewalResult
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory

@@ -15,7 +15,7 @@ from django.db import connection, connections, transaction
 
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.worker import threads
-from django_leasequeue.worker.child.coroutine_pool import CoroutinePool
+from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.run import callbacks, leftover_state
 from tests.database.test_atomic import run as run_atomic
 from tests.database.test_connections import end, get_connection_id

@@ -9,13 +9,14 @@ from django.db import connection, transaction
 
 from django_leasequeue import Concurrency, Rate, db
 from django_leasequeue.concurrency import slots, waiting_lines
-from django_leasequeue.db import base, limits
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.db.queries import limits
+from django_leasequeue.db.vendors import base
 from django_leasequeue.models import Job, Slots, WaitingLine
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked
 from django_leasequeue.worker.child import loop
-from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
+from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add, record_effect_atomically
 
@@ -215,7 +216,7 @@ def test_claim_reports_jobs_that_wait_for_its_slots():
 
 def test_claim_reports_that_it_gave_up_behind_waiting_jobs():
     dispatch(["a", "a", "b"])
-    with mock.patch("django_leasequeue.jobs.claim._MAX_READS_PER_LANE", 1):
+    with mock.patch("django_leasequeue.jobs.leases.claim._MAX_READS_PER_LANE", 1):
         result = claim_result(2)
     assert (len(result.jobs), result.has_stopped_early) == (1, True)
 

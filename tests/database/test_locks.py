@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connection, connections, transaction
 
 from django_leasequeue import db
-from django_leasequeue.db import deletes
+from django_leasequeue.db.queries import deletes
 from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.models import Job
 from tests.admin.pages import create_step

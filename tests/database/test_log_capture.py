@@ -14,9 +14,10 @@ from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run import log_capture, runner, timeout
+from django_leasequeue.worker.interruption import timeout
+from django_leasequeue.worker.interruption.timeout import DeadlineThread, RunTimeLimit
+from django_leasequeue.worker.run import log_capture, runner
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
-from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, in_thread
 from tests.support.task_runs import (

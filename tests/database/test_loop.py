@@ -5,7 +5,9 @@ from django.core.management import call_command
 
 from django_leasequeue import Group, chain
 from django_leasequeue.models import Job
-from django_leasequeue.worker.child import claimer, dependency_checker, idle, loop
+from django_leasequeue.worker.child import claimer, loop
+from django_leasequeue.worker.chores import dependency_checker
+from django_leasequeue.worker.wakeups import idle
 from tests.support.helpers import DEADLINE
 from tests.support.job_rows import row, temporary_task
 from tests.support.workflows import dispatch, spec

@@ -1,7 +1,7 @@
 """Tests for the traces that a loop leaves when it releases its job again and again."""
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import current
 from django_leasequeue.outcomes import Released

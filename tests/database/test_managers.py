@@ -4,8 +4,8 @@ import uuid
 
 import pytest
 
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.tasks import add
 

@@ -10,7 +10,7 @@ from django.db import OperationalError, connection, connections, migrations, mod
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ProjectState
 
-from django_leasequeue.db import migration_locks
+from django_leasequeue.db.schema import migration_locks
 from django_leasequeue.operations import LockRetryMigration
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import eventually, in_thread, new_connection

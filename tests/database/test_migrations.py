@@ -13,8 +13,8 @@ from django.db import DatabaseError, connections
 from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue.db import DatabaseNow, PartialIndex, PartialUnique
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Worker
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import FINAL, Status
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import (

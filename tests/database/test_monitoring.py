@@ -11,7 +11,7 @@ from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, current, failures, figures, health
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
-from django_leasequeue.worker.child.dependency_checker import DependencyChecker
+from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
 from tests.admin.pages import patch_monitoring_limits
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, claim

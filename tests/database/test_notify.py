@@ -17,10 +17,10 @@ from django_leasequeue.operations import (
     UpdateNotifyTriggers,
 )
 from django_leasequeue.outcomes import RetryLater, Succeeded
-from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.child.idle import NotificationSleep, NotifyListenerState
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.sleeping import FALLBACK_POLL_SECONDS, Wakeup
+from django_leasequeue.worker.wakeups import idle
+from django_leasequeue.worker.wakeups.idle import NotificationSleep, NotifyListenerState
+from django_leasequeue.worker.wakeups.sleeping import FALLBACK_POLL_SECONDS, Wakeup
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import claim
 from tests.support.notify_listeners import (

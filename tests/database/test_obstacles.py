@@ -12,10 +12,10 @@ from django.utils import translation
 from django_leasequeue import Concurrency, Rate, run_job
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.exceptions import JobNotRunnable
-from django_leasequeue.jobs.obstacles import Obstacle, PendingState, get_obstacles
+from django_leasequeue.jobs.why.obstacles import Obstacle, PendingState, get_obstacles
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.worker.drain import describe_pending_jobs
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting.drain import describe_pending_jobs
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim
 from tests.tasks import add

@@ -16,7 +16,7 @@ from django_leasequeue import every
 from django_leasequeue.conf import conf
 from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.worker import log
+from django_leasequeue.worker.reporting import log
 from tests import tasks
 from tests.support import documents
 from tests.support.factories import JobFactory

@@ -13,9 +13,10 @@ from django.db import transaction
 from django.test import RequestFactory
 from django.utils.functional import SimpleLazyObject
 
-from django_leasequeue import Dedup, dispatched_by, every, origins
+from django_leasequeue import Dedup, dispatched_by, every
 from django_leasequeue.middleware import DispatchedByMiddleware, of_request
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.tasks import origins
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import row, temporary_task
 from tests.support.scheduling import (

@@ -17,11 +17,11 @@ from django.db import (
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Status
-from django_leasequeue.worker import database_outage
-from django_leasequeue.worker.child import outcome_writer
-from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.connections import database_outage
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from django_leasequeue.worker.execution import outcome_writer
+from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
+from django_leasequeue.worker.execution.runs import Run
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, failing_statements, paused
 from tests.support.job_rows import (
@@ -374,7 +374,7 @@ def test_settler_waits_for_more_outcomes_only_with_a_backlog(
             settling.put(others.pop(), Succeeded())
 
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.outcome_writer.time",
+        "django_leasequeue.worker.execution.outcome_writer.time",
         SimpleNamespace(sleep=end_others_during_pause),
     )
     settling.has_backlog = has_backlog

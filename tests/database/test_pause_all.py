@@ -10,16 +10,20 @@ from django.db import OperationalError, connections, transaction
 from django.urls import reverse
 
 from django_leasequeue import Rate, clock, db
-from django_leasequeue.jobs import claim as claim_module
-from django_leasequeue.jobs.queue_pauses import SLOW_CLAIM_SECONDS
+from django_leasequeue.jobs.leases import claim as claim_module
 from django_leasequeue.management import pause_wait
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.monitoring import prometheus, run_counts
+from django_leasequeue.monitoring import prometheus
 from django_leasequeue.monitoring.current import read_queues
+from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.queues.queue_pauses import SLOW_CLAIM_SECONDS
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database_outage import DatabaseReachability
-from django_leasequeue.worker.drain import count_due_jobs, describe_pending_jobs
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
+from django_leasequeue.worker.reporting.drain import (
+    count_due_jobs,
+    describe_pending_jobs,
+)
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from tests.database.test_claimer_unanswered import NoSleepWakeup, TokenTracker
 from tests.support.factories import JobFactory, make_worker

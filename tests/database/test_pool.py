@@ -16,12 +16,12 @@ from django_leasequeue.worker.connections import (
     sessions,
     statement_timeout,
 )
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
 from django_leasequeue.worker.connections.job_connections import (
     JobConnections,
     enable_connection_reuse,
 )
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.database_outage import DatabaseReachability
 from tests import tasks
 from tests.support.helpers import together
 

@@ -5,7 +5,7 @@ from django.db.models import TextField, Value
 
 from django_leasequeue import Group
 from django_leasequeue.exceptions import ResultNotStored
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash

@@ -7,7 +7,7 @@ import pytest
 from django.db import NotSupportedError, connection, connections
 
 from django_leasequeue import db
-from django_leasequeue.db import prepared
+from django_leasequeue.db.vendors import prepared
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status

@@ -17,7 +17,9 @@ from django_leasequeue import db
 from django_leasequeue.models import Dependency, Job, Queue, Worker
 from django_leasequeue.private_api import querysets
 from django_leasequeue.private_api.framework import get_model_indexes_sql
-from django_leasequeue.worker.database_outage import get_unapplied_migrations
+from django_leasequeue.worker.connections.database_outage import (
+    get_unapplied_migrations,
+)
 from tests.tasks import add
 
 

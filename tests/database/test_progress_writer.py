@@ -9,7 +9,7 @@ from django.db import connection
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.run import progress_writer
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from tests.support.executor import ExecutorHarness

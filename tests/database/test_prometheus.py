@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
-from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.views import MetricsView
 from tests.support import documents
 from tests.support.databases.server_programs import find_promtool

@@ -8,7 +8,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
-from django_leasequeue.db import DatabaseNow, deletes
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db.queries import deletes
 from django_leasequeue.models import Job, Slots
 from django_leasequeue.tasks import registry
 from tests.support.factories import JobFactory
@@ -103,7 +104,7 @@ def test_prune_respects_retention_of_task_that_is_not_yet_imported(
 
 def test_sigterm_stops_pruning_between_batches(prunejobs, monkeypatch):
     """Completed batches stay deleted, and the command exits successfully."""
-    monkeypatch.setattr("django_leasequeue.jobs.remove.PRUNE_BATCH_SIZE", 2)
+    monkeypatch.setattr("django_leasequeue.jobs.actions.remove.PRUNE_BATCH_SIZE", 2)
     create_old_jobs("succeeded", 5)
     original_delete = deletes.delete_rows
 

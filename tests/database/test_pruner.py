@@ -8,11 +8,11 @@ from django.db import OperationalError
 
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import remove
+from django_leasequeue.jobs.actions import remove
 from django_leasequeue.models import Duty, Job, Tally
-from django_leasequeue.worker.child.pruner import MaintenanceLease, Pruner
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.chores.pruner import MaintenanceLease, Pruner
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, together
@@ -43,7 +43,7 @@ def expire_prune_lease():
 def pruner(monkeypatch):
     """Return a factory for pruners that poll frequently and are closed on teardown."""
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.02
+        "django_leasequeue.worker.chores.pruner._PRUNE_INTERVAL_SECONDS", 0.02
     )
     started = []
 
@@ -134,7 +134,7 @@ def test_slow_prune_postpones_the_next_full_one(
     monkeypatch, limit, is_stopped, skipped
 ):
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._SLOW_PRUNE_SECONDS", limit
+        "django_leasequeue.worker.chores.pruner._SLOW_PRUNE_SECONDS", limit
     )
     first, second = Pruner("default", "host:1"), Pruner("default", "host:2")
     if is_stopped:
@@ -202,7 +202,7 @@ def test_pruner_stops_between_batches(pruner, monkeypatch):
 def test_pruner_stops_after_losing_duty(monkeypatch):
     monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 2)
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._LEASE_RENEWAL_INTERVAL_SECONDS", 0
+        "django_leasequeue.worker.chores.pruner._LEASE_RENEWAL_INTERVAL_SECONDS", 0
     )
     create_old_jobs(9)
     instance = Pruner("default", "host:1")
@@ -241,7 +241,7 @@ def test_close_before_start():
 def test_worker_prunes_while_running_jobs(monkeypatch):
     """The pruner thread starts and ends with the worker."""
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.02
+        "django_leasequeue.worker.chores.pruner._PRUNE_INTERVAL_SECONDS", 0.02
     )
     create_old_jobs(3)
     worker = InProcessWorker(options(), DrainProgress())
@@ -256,7 +256,7 @@ def test_worker_prunes_while_running_jobs(monkeypatch):
 def test_prune_errors_do_not_stop_worker(monkeypatch):
     """The worker keeps running jobs even if the duty's row can't be read at all."""
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.001
+        "django_leasequeue.worker.chores.pruner._PRUNE_INTERVAL_SECONDS", 0.001
     )
 
     def fail(*args, **options):

@@ -15,24 +15,21 @@ from django_leasequeue import Concurrency, Group, Rate, db
 from django_leasequeue.checks import tables
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
-from django_leasequeue.jobs import remove, wait, why
+from django_leasequeue.jobs import wait
+from django_leasequeue.jobs.actions import remove
+from django_leasequeue.jobs.why import why
 from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
-from django_leasequeue.monitoring import (
-    current,
-    figures,
-    group_list,
-    long_runs,
-    overview,
-    stuck,
-)
-from django_leasequeue.monitoring.workflow_graph import (
-    SearchLimits,
-    is_in_workflow_condition,
-)
-from django_leasequeue.monitoring.workflow_stages import get_workflow
+from django_leasequeue.monitoring import current, figures, overview
+from django_leasequeue.monitoring.problems import long_runs, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.groups import DependencyCheckState
+from django_leasequeue.workflows.reports import group_list
+from django_leasequeue.workflows.reports.workflow_graph import (
+    SearchLimits,
+    is_in_workflow_condition,
+)
+from django_leasequeue.workflows.reports.workflow_stages import get_workflow
 from django_leasequeue.workflows.retention import NeededJobFinder
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory, make_worker

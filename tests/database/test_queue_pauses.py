@@ -8,10 +8,10 @@ from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
 
 from django_leasequeue import Rate, db
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.monitoring.current import read_queues
 from django_leasequeue.monitoring.health import PAUSED_JOBS_THRESHOLD, Limits, health
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, capture_statements, claim, ids

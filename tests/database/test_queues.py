@@ -7,9 +7,9 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import IntegrityError, transaction
 
-from django_leasequeue.jobs.claim import ClaimResult
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements

@@ -9,11 +9,11 @@ from django.core.management import call_command
 
 from django_leasequeue import Concurrency, Dedup, Rate, every, run_job
 from django_leasequeue.exceptions import JobNotRunnable
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Schedule, WaitingJob, WaitingLine
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.health import Limits, health
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support.job_rows import (

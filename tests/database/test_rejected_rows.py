@@ -6,10 +6,10 @@ import pytest
 from django.db import Error, connection, transaction
 
 from django_leasequeue.concurrency import slots
-from django_leasequeue.db import rejected_rows
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.db.queries import rejected_rows
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from tests import tasks

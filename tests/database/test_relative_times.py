@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow, database_now
-from django_leasequeue.management.job_actions import ACTION_SUBCOMMANDS
+from django_leasequeue.management.actions.job_actions import ACTION_SUBCOMMANDS
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory

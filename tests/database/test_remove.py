@@ -5,9 +5,9 @@ import datetime as dt
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import batching
-from django_leasequeue.jobs import remove as remove_module
-from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.jobs.actions import remove as remove_module
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import GroupWait, Job, Step
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory

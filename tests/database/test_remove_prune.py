@@ -4,8 +4,8 @@ import pytest
 
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import remove
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.actions import remove
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.run import runner

@@ -118,7 +118,9 @@ def test_trigger_is_restored_beside_a_long_transaction_if_needed(
 ):
     is_pausing = """SELECT pid FROM pg_stat_activity
         WHERE datname = CURRENT_DATABASE() AND wait_event = 'PgSleep'"""
-    monkeypatch.setattr("django_leasequeue.db.migration_locks._WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(
+        "django_leasequeue.db.schema.migration_locks._WAIT_SECONDS", 0.1
+    )
     execute("DROP FUNCTION leasequeue_notify CASCADE")
     settings.LEASEQUEUE = {"NOTIFY": False}
     assert check() == []

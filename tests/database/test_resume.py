@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_leasequeue import Group, chain, dispatched_by
-from django_leasequeue.jobs import batching
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.workflows import dependencies

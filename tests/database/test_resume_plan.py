@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from django_leasequeue import Concurrency, Group, chain
-from django_leasequeue.jobs import batching
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.workflows.resume_plan import ReadLimit, Workflow
 from tests.support.job_rows import capture_statements, expire

@@ -1,7 +1,7 @@
 """Tests for the warnings that other apps add to a resume."""
 
 from django_leasequeue import extensions
-from django_leasequeue.jobs import batching
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.workflows import resume_warnings
 from tests.support.workflows import dispatch, pks, spec

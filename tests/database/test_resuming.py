@@ -12,7 +12,7 @@ from django.db import transaction
 
 from django_leasequeue import Group
 from django_leasequeue.exceptions import SignalTimeout, Snooze, WorkersLost
-from django_leasequeue.jobs import error_list
+from django_leasequeue.jobs.errors import error_list
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory

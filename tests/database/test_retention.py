@@ -6,7 +6,7 @@ import pytest
 from django.db.models import F
 
 from django_leasequeue import Group, chain
-from django_leasequeue.jobs import remove
+from django_leasequeue.jobs.actions import remove
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.support.factories import JobFactory

@@ -9,7 +9,7 @@ from django.db import transaction
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import RetryRefused
-from django_leasequeue.jobs import batching
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.states import Status

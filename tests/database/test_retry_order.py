@@ -9,7 +9,7 @@ from django.db import transaction
 
 from django_leasequeue import Group, chain
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import batching
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs

@@ -8,8 +8,8 @@ import pytest
 from django_leasequeue import Concurrency, Rate, db
 from django_leasequeue.clock import now
 from django_leasequeue.concurrency import waiting_lines
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.child_pool import ChildPool
 from tests.support.job_rows import WORKER, ids, settle_with_retry

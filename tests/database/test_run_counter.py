@@ -10,10 +10,10 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db, history
 from django_leasequeue.models import Job, RunCount
-from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
-from django_leasequeue.worker.child.run_counter import RunCounter
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.chores.run_counter import RunCounter
+from django_leasequeue.worker.execution.runs import Run
 from tests import tasks
 from tests.support.callers import caller
 from tests.support.helpers import DEADLINE, eventually, paused

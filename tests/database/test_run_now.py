@@ -5,8 +5,9 @@ import datetime as dt
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import batching, retry
-from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.jobs.actions import retry
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table

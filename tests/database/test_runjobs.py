@@ -23,16 +23,18 @@ from django.db.backends.signals import connection_created
 from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.management.commands import runjobs
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker import database_outage, in_process
-from django_leasequeue.worker.child import loop, pruner
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker import in_process
+from django_leasequeue.worker.child import loop
+from django_leasequeue.worker.chores import pruner
+from django_leasequeue.worker.connections import database_outage
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import child_process, lease_table
 from tests import tasks

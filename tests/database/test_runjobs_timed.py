@@ -18,7 +18,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.worker import stopping
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.child.loop import WorkerLoop
-from django_leasequeue.worker.child.pruner import Pruner
+from django_leasequeue.worker.chores.pruner import Pruner
 from tests import tasks
 from tests.support.helpers import eventually, failing_statements, in_thread, paused
 from tests.support.job_rows import claim

@@ -9,7 +9,7 @@ from django.db import DatabaseError, connection, transaction
 
 from django_leasequeue import Discard, Retry, Snooze
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.run import runner

@@ -14,8 +14,8 @@ from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.connections import statement_timeout
-from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from tests.support.helpers import eventually, in_thread, new_connection, together
 from tests.support.job_rows import (

@@ -21,9 +21,9 @@ from django.db.models.expressions import RawSQL
 
 from django_leasequeue.db.derived_connections import open_derived_connection
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.worker.child.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.connections import session_reset
 from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool
+from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.run import runner
 from tests.database.test_atomic import run as run_atomic
 from tests.database.test_sessions import (

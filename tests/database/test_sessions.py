@@ -11,7 +11,6 @@ from django.db.backends.signals import connection_created
 
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.signals import job_started
-from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.connections import job_connections as connections_module
 from django_leasequeue.worker.connections import sessions
 from django_leasequeue.worker.connections.job_connections import (
@@ -19,6 +18,7 @@ from django_leasequeue.worker.connections.job_connections import (
     wait_for_queue_item,
 )
 from django_leasequeue.worker.connections.session_reset import SessionResetter
+from django_leasequeue.worker.execution.thread_pool import ThreadPool
 from django_leasequeue.worker.run import callbacks
 from tests import tasks
 from tests.database.test_atomic import create_claimed_job

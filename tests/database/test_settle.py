@@ -8,9 +8,10 @@ import pytest
 from django.db import DatabaseError, connection
 
 from django_leasequeue import db
-from django_leasequeue.db import DatabaseNow, settles
-from django_leasequeue.jobs import settle as settle_module
-from django_leasequeue.jobs.settle import SettleResult, SettleStatus
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db.queries import settles
+from django_leasequeue.jobs.leases import settle as settle_module
+from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -21,7 +22,7 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.worker.child import outcome_writer
+from django_leasequeue.worker.execution import outcome_writer
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements

@@ -10,7 +10,7 @@ from django.db import OperationalError, connection
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import SettleResult, SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,

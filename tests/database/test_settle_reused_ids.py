@@ -8,8 +8,8 @@ import pytest
 
 from django_leasequeue import chain
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs import settle
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases import settle
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -21,7 +21,7 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.steps import records
 from django_leasequeue.worker import context as context_module
-from django_leasequeue.worker.child.runs import KilledRun
+from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim, JobLease
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs

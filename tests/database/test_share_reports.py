@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 import pytest
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs import why
-from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.jobs.why import why
+from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.models import Schedule
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import (
     JOBS,
     field_text,

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from django_leasequeue import Rate, db
-from django_leasequeue.jobs.claim import ClaimResult
+from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.models import Duty, Job
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.child import share_sweeper
+from django_leasequeue.worker.chores import share_sweeper
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
     capture_statements,

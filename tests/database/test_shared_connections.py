@@ -10,19 +10,19 @@ from django.db import Error, OperationalError, connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock, every, signals
-from django_leasequeue.jobs import remove
+from django_leasequeue.jobs.actions import remove
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Schedule
 from django_leasequeue.worker.connections import shared_connections
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.connections.shared_connections import (
     SharedConnections,
     share_connections,
 )
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.database_outage import DatabaseReachability
-from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused, together
 from tests.support.job_rows import row, temporary_task
@@ -220,7 +220,7 @@ def test_jobs_run_while_pruning_a_receiver_and_a_statement_are_blocked(
 ):
     """Only the statement occupies a shared connection."""
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.02
+        "django_leasequeue.worker.chores.pruner._PRUNE_INTERVAL_SECONDS", 0.02
     )
     # No blocked thread may lose its connection by a timeout.
     monkeypatch.setattr(

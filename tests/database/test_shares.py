@@ -7,7 +7,8 @@ from django.db import transaction
 
 from django_leasequeue import Dedup, Share, clock, db, every
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring import current, stuck
+from django_leasequeue.monitoring import current
+from django_leasequeue.monitoring.problems import stuck
 from django_leasequeue.outcomes import RetryLater
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs

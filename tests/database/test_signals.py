@@ -6,7 +6,7 @@ from django.db import transaction
 
 from django_leasequeue import every, signals
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.origins import dispatched_by
+from django_leasequeue.tasks.origins import dispatched_by
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import clock
-from django_leasequeue.db import slow_locks
-from django_leasequeue.db.slow_locks import SlowLockDetector
+from django_leasequeue.db.snapshots import slow_locks
+from django_leasequeue.db.snapshots.slow_locks import SlowLockDetector
 from tests.support.factories import JobFactory
 from tests.support.helpers import new_connection
 from tests.support.old_snapshot import LONG_AGO, TrackingWorker, execute

@@ -19,10 +19,13 @@ from django.test import RequestFactory
 from django.utils import translation
 
 from django_leasequeue import db
-from django_leasequeue.db import DatabaseNow, snapshot_holders
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db.snapshots import snapshot_holders
 from django_leasequeue.models import Job, RunCount, Tally
-from django_leasequeue.monitoring import Limits, health, old_snapshots, run_counts
+from django_leasequeue.monitoring import Limits, health
+from django_leasequeue.monitoring.problems import old_snapshots
 from django_leasequeue.monitoring.prometheus import render_metrics
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.views import HealthView
 from tests.support.databases import private_server
 from tests.support.databases.pooler import Pooler

@@ -11,7 +11,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, StackRequest
 from django_leasequeue.monitoring import stack_requests
 from django_leasequeue.monitoring.stack_requests import request_stack
-from django_leasequeue.worker.child.pruner import Pruner
+from django_leasequeue.worker.chores.pruner import Pruner
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, locked
 from tests.support.stacks import run_stack_command

@@ -6,7 +6,7 @@ from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue import clock
-from django_leasequeue.db import stamps
+from django_leasequeue.db.snapshots import stamps
 from django_leasequeue.models import Job
 from django_leasequeue.operations import ForgetWorkers, NotifyWorkers, StampChanges
 from tests.support.databases import private_server
@@ -132,7 +132,9 @@ def test_plain_migration_that_waits_for_a_lock_lets_workers_go_first(
             operation = getattr(StampChanges(), f"database_{direction}")
             operation("leasequeue", editor, state, state)
 
-    monkeypatch.setattr("django_leasequeue.db.migration_locks._WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(
+        "django_leasequeue.db.schema.migration_locks._WAIT_SECONDS", 0.1
+    )
     job = JobFactory()
     try:
         with open_transaction() as dump:

@@ -11,7 +11,7 @@ from django.db import Error, connection, connections, transaction
 
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.worker.connections import statement_cancel
 from django_leasequeue.worker.connections.cancel_requests import (

@@ -5,15 +5,15 @@ from itertools import pairwise
 
 import pytest
 
-from django_leasequeue.jobs.causes import CauseKind
-from django_leasequeue.jobs.obstacles import PendingState
+from django_leasequeue.jobs.why.causes import CauseKind
+from django_leasequeue.jobs.why.obstacles import PendingState
 from django_leasequeue.models import Job
-from django_leasequeue.origins import dispatched_by
 from django_leasequeue.steps.reports import MAX_OPEN_STEPS
+from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.testing import moving_clock
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker import run_job
-from django_leasequeue.worker.drain import describe_pending_jobs
+from django_leasequeue.worker.reporting.drain import describe_pending_jobs
 from tests.admin.pages import JOBS, create_step, listed_ids, page
 from tests.database.test_jobs_command import jobs  # noqa: F401
 from tests.database.test_obstacles import WORKER_OPTIONS

@@ -7,7 +7,8 @@ from django_leasequeue import Concurrency, Group, Rate
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Slots, WaitingJob, WaitingLine
 from django_leasequeue.models.job import GroupWait
-from django_leasequeue.monitoring import Limits, health, overview, stuck
+from django_leasequeue.monitoring import Limits, health, overview
+from django_leasequeue.monitoring.problems import stuck
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, claim

@@ -20,10 +20,10 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.states import Status
 from django_leasequeue.worker import stopping
-from django_leasequeue.worker.child.runs import KilledRun
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.messages import StallReport
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
 from django_leasequeue.worker.supervisor.child_process import ChildProcess

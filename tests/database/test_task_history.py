@@ -10,10 +10,10 @@ from django.core.management import CommandError, call_command
 
 from django_leasequeue import db
 from django_leasequeue.models import RunCount
-from django_leasequeue.monitoring import run_counts
-from django_leasequeue.monitoring.task_history import DAY, WEEK, read_task_history
+from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.runs.task_history import DAY, WEEK, read_task_history
 from django_leasequeue.testing.clock import moving_clock
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from tests.support.factories import JobFactory
 from tests.support.run_counts import report_runs
 

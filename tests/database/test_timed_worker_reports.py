@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.timed_workers import record_start
+from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.queues.timed_workers import record_start
 from django_leasequeue.testing import moving_clock
 from tests.admin.pages import JOBS, QUEUES, WORKERS, get_job_page, page
 from tests.database.test_jobs_command import jobs  # noqa: F401

@@ -2,10 +2,10 @@
 
 import pytest
 
-from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.timed_workers import get_timed_workers, record_start
 from django_leasequeue.models import TimedWorker
 from django_leasequeue.monitoring import Limits, health
+from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.queues.timed_workers import get_timed_workers, record_start
 from tests import tasks
 from tests.support.job_rows import capture_statements
 from tests.support.timed_workers import record_starts

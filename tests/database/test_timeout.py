@@ -7,15 +7,15 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.error_list import build_worker_lost_entry
+from django_leasequeue.jobs.errors.error_list import build_worker_lost_entry
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.interruption.timeout import DeadlineThread, RunTimeLimit
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.run import atomic, runner
-from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun

@@ -18,11 +18,11 @@ from django.db import transaction
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.states import Status
-from django_leasequeue.worker.child import timeout_policy
-from django_leasequeue.worker.child.timeout_policy import MAX_KILL_DELAY_SECONDS
-from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.run import timeout
-from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.execution import timeout_policy
+from django_leasequeue.worker.execution.timeout_policy import MAX_KILL_DELAY_SECONDS
+from django_leasequeue.worker.interruption import timeout
+from django_leasequeue.worker.interruption.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.supervisor.child_pool import (
     MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS,
     ChildSlot,

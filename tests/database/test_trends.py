@@ -16,7 +16,7 @@ from django_leasequeue.monitoring.trends import (
     read_chart_history,
     record_minute_counts,
 )
-from django_leasequeue.worker.child.pruner import FinishedJobCounter
+from django_leasequeue.worker.chores.pruner import FinishedJobCounter
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import capture_statements

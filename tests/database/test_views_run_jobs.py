@@ -24,9 +24,9 @@ from django_leasequeue.models import TimedWorker, Worker
 from django_leasequeue.views import RunJobsView
 from django_leasequeue.worker import threads, timed, web
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
-from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.connections.sessions import get_driver_connection
+from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
+from django_leasequeue.worker.execution.thread_pool import ThreadPool
 from tests import tasks
 from tests.models import Effect
 from tests.support import documents

@@ -17,11 +17,13 @@ from django_leasequeue.models import Job, Worker
 from django_leasequeue.monitoring import Limits, health
 from django_leasequeue.states import Status
 from django_leasequeue.steps.run import store as step_store
-from django_leasequeue.worker import database_outage, liveness
-from django_leasequeue.worker.child import executor, watchdog
+from django_leasequeue.worker import liveness
+from django_leasequeue.worker.child import watchdog
+from django_leasequeue.worker.connections import database_outage
 from django_leasequeue.worker.connections.job_connections import JobConnections
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.execution import executor
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.stopping import StopLevel
 from tests import tasks

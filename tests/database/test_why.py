@@ -10,14 +10,15 @@ from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import error_list, why
-from django_leasequeue.jobs.causes import Cause, CauseKind, load_job_diagnostics
+from django_leasequeue.jobs.errors import error_list
+from django_leasequeue.jobs.why import why
+from django_leasequeue.jobs.why.causes import Cause, CauseKind, load_job_diagnostics
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker.run.outcome_rules import unknown_task_outcome
 from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from tests.support.factories import JobFactory, make_worker
@@ -103,7 +104,7 @@ def test_unknown_status_from_a_newer_release(monkeypatch):
         seen.job.status = "parked"
         return seen
 
-    monkeypatch.setattr("django_leasequeue.jobs.why.load_job_diagnostics", newer)
+    monkeypatch.setattr("django_leasequeue.jobs.why.why.load_job_diagnostics", newer)
     assert get_only_cause(job, CauseKind.UNKNOWN_STATUS).data == {"status": "parked"}
 
 
@@ -461,7 +462,7 @@ def test_read_only(worker):
 def test_missing_queue_or_task_is_not_reported_with_too_many_workers(
     worker, monkeypatch
 ):
-    monkeypatch.setattr("django_leasequeue.jobs.causes.MAX_WORKERS_TO_READ", 1)
+    monkeypatch.setattr("django_leasequeue.jobs.why.causes.MAX_WORKERS_TO_READ", 1)
     Worker.objects.update(queues=["mail"])
     make_worker(name="second", queues=["mail"], tasks=[])
     job = JobFactory()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_leasequeue.jobs.obstacles import get_filter_for_pending_state
+from django_leasequeue.jobs.why.obstacles import get_filter_for_pending_state
 from django_leasequeue.models import Job, Step
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory, make_worker

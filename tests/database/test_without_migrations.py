@@ -8,7 +8,9 @@ from django.test import override_settings
 
 from django_leasequeue.checks.databases import check_database_servers
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database_outage import get_unapplied_migrations
+from django_leasequeue.worker.connections.database_outage import (
+    get_unapplied_migrations,
+)
 from tests.support.databases.scratch_database import scratch_database
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])

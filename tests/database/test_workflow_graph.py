@@ -9,7 +9,7 @@ from django.core.management import CommandError, call_command
 
 from django_leasequeue import Group, chain, db
 from django_leasequeue.models import Dependency, Job
-from django_leasequeue.monitoring.workflow_graph import (
+from django_leasequeue.workflows.reports.workflow_graph import (
     DEFAULT_LIMITS,
     is_in_workflow_condition,
     read_workflow_graph,

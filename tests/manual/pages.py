@@ -23,7 +23,7 @@ from django.core.management import CommandError, call_command, load_command_clas
 
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.testing.run_jobs import InlineWorker
-from django_leasequeue.worker.log import STDERR_FORMATTER, log_job_start
+from django_leasequeue.worker.reporting.log import STDERR_FORMATTER, log_job_start
 from tests.manual.shop import append_to_module
 from tests.support.processes import ROOT
 

@@ -1,6 +1,6 @@
 """Tests that the examples in docs/admin.md behave as documented."""
 
-from django_leasequeue.tasks.redaction import Secrets
+from django_leasequeue.tasks.values.redaction import Secrets
 from django_leasequeue.testing import run_jobs
 from tests.manual.pages import run_command
 

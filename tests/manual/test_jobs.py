@@ -4,11 +4,14 @@ import re
 
 import pytest
 
-from django_leasequeue.jobs.cancel import CancelResult
-from django_leasequeue.jobs.change import MAX_RECORDED_ARGUMENTS_LENGTH, ChangeResult
-from django_leasequeue.jobs.lease import ReleaseResult
-from django_leasequeue.jobs.remove import RemoveResult
-from django_leasequeue.jobs.retry import RetryResult, RunNowResult
+from django_leasequeue.jobs.actions.cancel import CancelResult
+from django_leasequeue.jobs.actions.change import (
+    MAX_RECORDED_ARGUMENTS_LENGTH,
+    ChangeResult,
+)
+from django_leasequeue.jobs.actions.remove import RemoveResult
+from django_leasequeue.jobs.actions.retry import RetryResult, RunNowResult
+from django_leasequeue.jobs.leases.lease import ReleaseResult
 from django_leasequeue.models import Job
 from tests.support import documents
 from tests.support.factories import JobFactory

@@ -1,8 +1,8 @@
 """Check the examples and tables of docs/troubleshooting.md."""
 
 from django_leasequeue import history
-from django_leasequeue.jobs import why
-from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.jobs.why import why
+from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.models import Job
 from tests.support import documents
 from tests.support.factories import JobFactory

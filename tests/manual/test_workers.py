@@ -7,9 +7,9 @@ from uuid import uuid4
 import pytest
 from django.core.management import call_command
 
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.management.commands import pausequeue
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.testing import run_jobs
 from tests.manual.shop import append_to_module
 from tests.support import documents

@@ -9,7 +9,7 @@ import typing
 import pytest
 
 from django_leasequeue import Concurrency, Dedup, JobSpec
-from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.outcomes import Outcome

@@ -15,8 +15,8 @@ from django.utils import timezone
 
 from django_leasequeue import task
 from django_leasequeue.exceptions import SignalTimeout
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import (
     moving_clock,

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.error_filter import StoredError
+from django_leasequeue.jobs.errors.error_filter import StoredError
 from tests.support.factories import JobFactory
 
 TASK = "shop.tasks.charge"

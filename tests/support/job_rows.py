@@ -8,12 +8,13 @@ from unittest import mock
 from django.db import DatabaseError, OperationalError, connections
 
 from django_leasequeue import db, task
-from django_leasequeue.db import DatabaseNow, claims, errors
-from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.db import DatabaseNow, errors
+from django_leasequeue.db.queries import claims
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, new_connection, paused

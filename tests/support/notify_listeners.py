@@ -8,7 +8,7 @@ from django.db import connection
 from django_leasequeue import db
 from django_leasequeue.db import notify
 from django_leasequeue.models import Job
-from django_leasequeue.worker.child.peers import get_peer_group
+from django_leasequeue.worker.wakeups.peers import get_peer_group
 from tests.support.helpers import new_connection
 from tests.support.workers import options
 

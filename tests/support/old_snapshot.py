@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.recovery import process_overdue_jobs
+from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import QueueSelection
 from tests.support.helpers import new_connection
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)

@@ -152,7 +152,9 @@ NAMES_BY_TEST = {
     ),
     "test_schema_editor_drops_indexes_by_its_template": at("db/", "sql_delete_index"),
     "test_unapplied_migrations_are_found": {
-        **at("worker/database_outage.py", "MigrationExecutor migration_plan"),
+        **at(
+            "worker/connections/database_outage.py", "MigrationExecutor migration_plan"
+        ),
         **at(FRAMEWORK, "applied_migrations"),
     },
     "test_the_queue_is_migrated_before_other_apps": {

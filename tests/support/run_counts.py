@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from django_leasequeue import db
 from django_leasequeue.models import RunCount
-from django_leasequeue.run_stats import RunStats
+from django_leasequeue.monitoring.runs.run_stats import RunStats
 
 
 def report_runs(

@@ -8,9 +8,9 @@ import uuid
 from datetime import UTC, datetime
 from unittest import mock
 
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool

@@ -8,7 +8,7 @@ from django.db import connections, transaction
 
 from django_leasequeue import clock
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
+from django_leasequeue.worker.interruption.timeout import DeadlineThread, RunTimeLimit
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
 

@@ -11,8 +11,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
-from django_leasequeue.jobs import row_updates
-from django_leasequeue.jobs.columns import JobColumns
+from django_leasequeue.jobs.rows import row_updates
+from django_leasequeue.jobs.rows.columns import JobColumns
 from django_leasequeue.models import Job
 
 # pyright has no plugin, so it doesn't know the types of columns.

@@ -12,14 +12,14 @@ from unittest.mock import patch
 
 import pytest
 
-from django_leasequeue.tasks import annotations, serialization
-from django_leasequeue.tasks.arguments import (
+from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.values import annotations, serialization
+from django_leasequeue.tasks.values.arguments import (
     dump_typed_arguments,
     rebuild_arguments,
     rebuild_result,
 )
-from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.typed_json import MAX_NESTING_DEPTH
+from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH
 from tests.support.typed_values import ID, Color, Point, Size
 
 Access = enum.Flag("Access", "READ WRITE")

@@ -108,7 +108,7 @@ from django.conf import settings
 settings.configure(INSTALLED_APPS=["django_leasequeue"], TASKS={})
 django.setup()
 import sys
-import django_leasequeue.worker.child.executor
+import django_leasequeue.worker.execution.executor
 print("django_leasequeue.backend" in sys.modules)
 """
 

@@ -5,8 +5,8 @@ from contextvars import ContextVar
 
 import pytest
 
-from django_leasequeue.worker import call_queue
-from django_leasequeue.worker.call_queue import CallQueue
+from django_leasequeue.worker.reporting import call_queue
+from django_leasequeue.worker.reporting.call_queue import CallQueue
 from tests.support.helpers import DEADLINE, eventually
 
 FOREVER_SECONDS = 100 * DEADLINE

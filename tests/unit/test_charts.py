@@ -6,7 +6,7 @@ import pytest
 from django.template.loader import render_to_string
 from django.utils import translation
 
-from django_leasequeue.admin.charts import (
+from django_leasequeue.admin.dashboard.charts import (
     CHART_PANEL_LAYOUTS,
     HEIGHT,
     ChartSpec,

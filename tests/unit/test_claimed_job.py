@@ -3,7 +3,7 @@
 import time
 import uuid
 
-from django_leasequeue.jobs.claimed_job import new_claim_token
+from django_leasequeue.jobs.leases.claimed_job import new_claim_token
 
 
 def test_a_token_is_unique():

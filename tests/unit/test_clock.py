@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_leasequeue.clock import MAX_DURATION_SECONDS, to_seconds
-from django_leasequeue.time_formats import format_duration
+from django_leasequeue.utils.time_formats import format_duration
 
 
 @given(st.integers(0, int(MAX_DURATION_SECONDS)) | st.floats(0, MAX_DURATION_SECONDS))

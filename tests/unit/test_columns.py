@@ -2,7 +2,7 @@
 
 import re
 
-from django_leasequeue.jobs.columns import JobColumns
+from django_leasequeue.jobs.rows.columns import JobColumns
 from django_leasequeue.models import Job
 from tests.support.processes import ROOT
 

@@ -5,8 +5,8 @@ import logging
 import pytest
 from django.db import OperationalError, connections
 
-from django_leasequeue.worker import database_outage
-from django_leasequeue.worker.database_outage import DatabaseRetry
+from django_leasequeue.worker.connections import database_outage
+from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from tests.support.job_rows import deadlock_error
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue import Dedup
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
-from django_leasequeue.validation import check_storable_string
+from django_leasequeue.utils.validation import check_storable_string
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_leasequeue.worker.child import dependency_checker
-from django_leasequeue.worker.child.dependency_checker import DependencyChecker
+from django_leasequeue.worker.chores import dependency_checker
+from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
 from django_leasequeue.workflows.followers import DependencyCheckBacklog
 from django_leasequeue.workflows.groups import DependencyCheckResult
 

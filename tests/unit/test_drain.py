@@ -9,8 +9,8 @@ from collections import Counter
 
 import pytest
 
-from django_leasequeue.worker import drain, log
-from django_leasequeue.worker.drain import (
+from django_leasequeue.worker.reporting import drain, log
+from django_leasequeue.worker.reporting.drain import (
     DrainProgress,
     ProgressBar,
     TextProgressDisplay,

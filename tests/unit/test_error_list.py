@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from django_leasequeue.jobs.error_list import (
+from django_leasequeue.jobs.errors.error_list import (
     add_repeat_count_to_error,
     append_error,
     build_worker_lost_entry,

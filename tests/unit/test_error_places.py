@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 import pytest
 
 from django_leasequeue.exceptions import Retry
-from django_leasequeue.jobs.error_filter import StoredError
-from django_leasequeue.tasks.error_places import Place, find_place
+from django_leasequeue.jobs.errors.error_filter import StoredError
+from django_leasequeue.jobs.errors.error_places import Place, find_place
 from django_leasequeue.tasks.tracebacks import CONTEXT_SEPARATOR, describe_error
 from tests.support.errors import TASK, build_traceback
 

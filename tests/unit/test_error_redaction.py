@@ -10,8 +10,8 @@ from django.views.debug import ExceptionReporter
 from django_leasequeue.exceptions import Discard, JobTimeout
 from django_leasequeue.outcomes import Failed, RetryLater
 from django_leasequeue.tasks import tracebacks
-from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
-from django_leasequeue.worker import log
+from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER
+from django_leasequeue.worker.reporting import log
 from django_leasequeue.worker.run.outcome_rules import permanent_failure_outcome
 from tests.support.task_runs import arun, make_claimed_job, registered_task, run
 

@@ -12,7 +12,7 @@ from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run import interruptible, interrupts
+from django_leasequeue.worker.interruption import interruptible, interrupts
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.task_runs import make_claimed_job, run
 from tests.support.time_limits import manual_limit

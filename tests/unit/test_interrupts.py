@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.worker.run import interrupts, timeout
-from django_leasequeue.worker.run.interrupts import ThreadInterrupter
+from django_leasequeue.worker.interruption import interrupts, timeout
+from django_leasequeue.worker.interruption.interrupts import ThreadInterrupter
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.task_runs import arun, make_claimed_job, run
 from tests.support.time_limits import manual_limit

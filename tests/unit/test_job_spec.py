@@ -9,8 +9,8 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import Dedup, JobSpec, Rate
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
-from django_leasequeue.origins import dispatched_by
 from django_leasequeue.tasks.job_spec import prepare_job
+from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.series import prepare_batch
 from tests import tasks
 from tests.models import Effect

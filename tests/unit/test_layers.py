@@ -46,7 +46,7 @@ def get_layers():
     return [layer.split(" : ") for layer in layers]
 
 
-@pytest.mark.parametrize("package", ["schedules", "steps"])
+@pytest.mark.parametrize("package", ["schedules", "steps", "workflows"])
 def test_each_module_of_a_split_package_has_a_layer(package):
     listed = {name for layer in get_layers() for name in layer}
     paths = (ROOT / "django_leasequeue" / package).glob("[a-z]*.py")

@@ -3,7 +3,7 @@
 import logging
 from unittest import mock
 
-from django_leasequeue.worker import log
+from django_leasequeue.worker.reporting import log
 from django_leasequeue.worker.run.outcome_rules import permanent_failure_outcome
 from tests.support.task_runs import make_claimed_job
 

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from django_leasequeue import loggers
-from django_leasequeue.loggers import PackageLogger
+from django_leasequeue.utils import loggers
+from django_leasequeue.utils.loggers import PackageLogger
 from tests.support.processes import ROOT
 
 NAME = "django_leasequeue.jobs"

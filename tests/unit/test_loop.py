@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_leasequeue.jobs.claim import ClaimResult
+from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.worker.child.loop import JobIsolationPolicy
 
 EMPTY_CLAIM = ClaimResult([], None)

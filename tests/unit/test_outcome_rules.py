@@ -20,7 +20,7 @@ from django.utils.translation import gettext_lazy
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.backoff import Fixed
 from django_leasequeue.exceptions import UnsupportedResult
-from django_leasequeue.jobs.error_list import append_error
+from django_leasequeue.jobs.errors.error_list import append_error
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
-from django_leasequeue.worker.child.outcome_writer import strip_outcome_details
+from django_leasequeue.worker.execution.outcome_writer import strip_outcome_details
 
 ERROR = {
     "exception_class": "builtins.ValueError",

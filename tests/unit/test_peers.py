@@ -5,7 +5,7 @@ import random
 import pytest
 
 from django_leasequeue import clock
-from django_leasequeue.worker.child.peers import PeerRanking, get_peer_group
+from django_leasequeue.worker.wakeups.peers import PeerRanking, get_peer_group
 from tests.support.workers import options
 
 

@@ -12,7 +12,7 @@ from django.utils.encoding import iri_to_uri
 from django.utils.html import escape
 
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.redaction import (
+from django_leasequeue.tasks.values.redaction import (
     REDACT_ALL,
     REDACTED_PLACEHOLDER,
     Redaction,
@@ -20,7 +20,7 @@ from django_leasequeue.tasks.redaction import (
     get_arguments_by_name,
     normalize_redact_option,
 )
-from django_leasequeue.worker import log
+from django_leasequeue.worker.reporting import log
 from tests.support.job_rows import temporary_task
 from tests.support.task_runs import make_claimed_job, make_context, registered_task, run
 

@@ -15,7 +15,7 @@ import django_leasequeue.management.commands as commands
 from django_leasequeue import backoff, conf, signals
 from django_leasequeue.clock import INHERIT
 from django_leasequeue.conf.settings import PER_QUEUE_KEYS, SETTINGS, parse_retention
-from django_leasequeue.management.job_actions import MAX_JOBS_PER_ACTION
+from django_leasequeue.management.actions.job_actions import MAX_JOBS_PER_ACTION
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions

@@ -8,7 +8,7 @@ import django
 import pytest
 
 from django_leasequeue import Snooze
-from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.jobs.why.causes import CauseKind
 from tests.released.snapshot import NEED_DJANGO_TASKS, taken
 from tests.support.processes import ROOT
 

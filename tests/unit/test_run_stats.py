@@ -7,9 +7,9 @@ from math import ceil
 
 import pytest
 
-from django_leasequeue.monitoring.task_history import find_changes
-from django_leasequeue.run_stats import FINE_BOUNDS, RunStats
-from django_leasequeue.time_formats import format_estimated_duration
+from django_leasequeue.monitoring.runs.run_stats import FINE_BOUNDS, RunStats
+from django_leasequeue.monitoring.runs.task_history import find_changes
+from django_leasequeue.utils.time_formats import format_estimated_duration
 
 UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 

@@ -21,7 +21,7 @@ from django.utils.translation import gettext_lazy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.tasks.serialization import (
+from django_leasequeue.tasks.values.serialization import (
     MAX_INTEGER_DIGITS,
     MAX_NESTING_DEPTH,
     dump,

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from django_leasequeue.worker.sleeping import PollBackoff, Wakeup
+from django_leasequeue.worker.wakeups.sleeping import PollBackoff, Wakeup
 from tests.support.helpers import DEADLINE, in_thread
 
 

@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 from django.db import connection
 
-from django_leasequeue.db import ClaimedJobRow, mysql, postgresql, sqlite
-from django_leasequeue.db.claims import LaneRow
+from django_leasequeue.db import ClaimedJobRow
+from django_leasequeue.db.queries.claims import LaneRow
+from django_leasequeue.db.vendors import mysql, postgresql, sqlite
 from django_leasequeue.models import Job, Queue, WaitingLine
 
 VENDORS = [

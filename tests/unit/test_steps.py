@@ -19,7 +19,7 @@ from django_leasequeue.steps.run import runner
 from django_leasequeue.steps.run.queries import StepStoreUnavailable
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run.timeout import RunTimeLimit
+from django_leasequeue.worker.interruption.timeout import RunTimeLimit
 from tests.support.helpers import DEADLINE, eventually, in_thread, together
 from tests.support.task_runs import arun, make_claimed_job, make_context, run
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.storable_text import make_storable_text
+from django_leasequeue.utils.storable_text import make_storable_text
 
 texts = st.text(st.characters()) | st.text("a\0\ud800\udfff😀é\n", max_size=300)
 

@@ -4,8 +4,11 @@ import json
 
 import pytest
 
-from django_leasequeue.jobs.error_list import append_error
-from django_leasequeue.jobs.stored_logs import MAX_LOG_BYTES_PER_JOB, format_log_lines
+from django_leasequeue.jobs.errors.error_list import append_error
+from django_leasequeue.jobs.errors.stored_logs import (
+    MAX_LOG_BYTES_PER_JOB,
+    format_log_lines,
+)
 
 
 def test_older_errors_lose_their_logs_when_the_total_is_too_large():

@@ -11,7 +11,7 @@ from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
 
 from django_leasequeue.management.terminal import TerminalWriter, to_json
-from django_leasequeue.worker.log import escape_for_terminal
+from django_leasequeue.worker.reporting.log import escape_for_terminal
 
 # Escape sequences that clear the screen, set the window title, write to the clipboard,
 # hide text and reverse its direction, followed by rich markup.

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_leasequeue.worker.child import thread_pool
-from django_leasequeue.worker.child.thread_pool import (
+from django_leasequeue.worker.execution import thread_pool
+from django_leasequeue.worker.execution.thread_pool import (
     ThreadParker,
     ThreadPool,
     TooManyThreads,

@@ -24,10 +24,11 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.connections.cancel_requests import Session
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.drain import DrainProgress
+from django_leasequeue.worker.interruption import timeout
+from django_leasequeue.worker.interruption.timeout import DeadlineThread, RunTimeLimit
 from django_leasequeue.worker.messages import PipeToSupervisor
-from django_leasequeue.worker.run import runner, timeout
-from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
+from django_leasequeue.worker.reporting.drain import DrainProgress
+from django_leasequeue.worker.run import runner
 from django_leasequeue.worker.supervisor.child_pool import ChildSlot
 from django_leasequeue.worker.supervisor.killed_runs import (
     TIMEOUT_GRACE_SECONDS,
@@ -580,7 +581,7 @@ def test_discarded_item_is_never_checked(deadlines, monkeypatch):
 
 def test_an_earlier_deadline_shortens_the_sleep(deadlines, monkeypatch):
     monkeypatch.setattr(
-        "django_leasequeue.worker.run.timeout._MAX_SLEEP_SECONDS", LONG_TIMEOUT
+        "django_leasequeue.worker.interruption.timeout._MAX_SLEEP_SECONDS", LONG_TIMEOUT
     )
     deadlines.add(DeadlineItem(0), clock.now() + LONG_TIMEOUT)
     for _ in range(20):

@@ -14,7 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import Concurrency, Dedup, every, task, testing
-from django_leasequeue.admin import job_actions, job_periods
+from django_leasequeue.admin.actions import job_actions
+from django_leasequeue.admin.job_list import job_periods
 from django_leasequeue.concurrency import validate_key_format, with_formatted_key
 from django_leasequeue.conf.settings import SETTINGS, InvalidSetting, RetentionRule
 from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.worker.options import WorkerOptions
 from tests.support.workers import options
 

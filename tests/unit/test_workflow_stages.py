@@ -5,13 +5,13 @@ from itertools import combinations, pairwise
 
 import pytest
 
-from django_leasequeue.admin.workflow_layout import lay_out
-from django_leasequeue.monitoring.workflow_graph import JobRow, WorkflowGraph
-from django_leasequeue.monitoring.workflow_stages import (
+from django_leasequeue.admin.workflows.workflow_layout import lay_out
+from django_leasequeue.states import Status
+from django_leasequeue.workflows.reports.workflow_graph import JobRow, WorkflowGraph
+from django_leasequeue.workflows.reports.workflow_stages import (
     MAX_BOXES_PER_ROW,
     fold_workflow,
 )
-from django_leasequeue.states import Status
 
 
 def fold(predecessors, start, jobs=()):

@@ -27,16 +27,16 @@ class CeleryBridgeConfig(AppConfig):
     def import_models(self) -> None:
         """Import the models, and add the settings before any app's ready() reads them."""
         super().import_models()
-        from django_leasequeue.contrib.celery import conf
+        from django_leasequeue.contrib.celery import conf  # noqa: F401
 
         conf.add_settings()
 
     def ready(self) -> None:
         """Register the system checks, the signal receivers and the warning for resumed chords."""
-        from django_leasequeue.contrib.celery import (  # noqa: F401
-            checks,
-            converted,
-            resume,
-            worker_signals,
-        )
+        from django_leasequeue.contrib.celery import checks  # noqa: F401
         from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
+        from django_leasequeue.contrib.celery.canvas import (
+            converted,  # noqa: F401
+            resume,  # noqa: F401
+        )
+        from django_leasequeue.contrib.celery.run import worker_signals  # noqa: F401

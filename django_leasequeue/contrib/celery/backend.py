@@ -14,7 +14,8 @@ from celery.utils.functional import maybe_list
 from kombu.utils import json as kombu_json
 
 from django_leasequeue import clock
-from django_leasequeue.contrib.celery import chord_parts, task_states
+from django_leasequeue.contrib.celery import task_states
+from django_leasequeue.contrib.celery.canvas import chord_parts
 from django_leasequeue.contrib.celery.conf import to_number
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
@@ -23,7 +24,7 @@ from django_leasequeue.contrib.celery.database import (
     is_uncommitted,
 )
 from django_leasequeue.contrib.celery.models import Record
-from django_leasequeue.contrib.celery.runs import find_run, get_current_run
+from django_leasequeue.contrib.celery.run.runs import find_run, get_current_run
 from django_leasequeue.contrib.celery.task_states import State
 from django_leasequeue.exceptions import WaitInTransaction
 

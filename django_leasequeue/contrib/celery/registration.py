@@ -9,11 +9,11 @@ from typing import Any
 from celery.utils.time import rate as parse_rate
 
 from django_leasequeue import Rate, Task
-from django_leasequeue.contrib.celery import running
 from django_leasequeue.contrib.celery.backend import JobBackend, uses_job_backend
 from django_leasequeue.contrib.celery.conf import get_app, get_time_limits, to_number
 from django_leasequeue.contrib.celery.manual import CelerySender
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD, load_stored_body
+from django_leasequeue.contrib.celery.run import running
 from django_leasequeue.extensions import register_task
 from django_leasequeue.worker.context import JobContext
 

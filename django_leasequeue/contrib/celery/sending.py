@@ -35,7 +35,7 @@ from django_leasequeue.contrib.celery.messages import (
     TaskMessage,
     get_group_label,
 )
-from django_leasequeue.contrib.celery.runs import (
+from django_leasequeue.contrib.celery.run.runs import (
     HeldSend,
     Run,
     find_run,

@@ -36,7 +36,7 @@ from django_leasequeue.contrib.celery.messages import (
     restore_json_types,
 )
 from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
-from django_leasequeue.contrib.celery.runs import Run, with_outcome
+from django_leasequeue.contrib.celery.run.runs import Run, with_outcome
 from django_leasequeue.exceptions import JobTimeout, UnknownTask, WorkersLost
 from django_leasequeue.extensions import is_storable_result
 from django_leasequeue.models import Job

@@ -26,7 +26,7 @@ from django_leasequeue.worker.connections.statement_timeout import (
     StatementTimeout,
     remove_statement_timeout,
 )
-from django_leasequeue.worker.log import plural
+from django_leasequeue.worker.reporting.log import plural
 
 
 class Command(StrictOptionsCommand):

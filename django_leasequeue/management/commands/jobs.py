@@ -9,34 +9,36 @@ from typing import Any, NamedTuple
 from django.core.management.base import CommandError
 from django.utils import translation
 
-from django_leasequeue.management import (
-    group_reports,
+from django_leasequeue.management.actions import (
     job_dispatch,
-    job_errors,
     job_resume,
     job_signal,
     schedule_actions,
-    stack_report,
-    stats_report,
-    worker_report,
-    workflow_report,
 )
-from django_leasequeue.management import job_reports as reports
+from django_leasequeue.management.actions.job_actions import (
+    ACTION_SUBCOMMANDS,
+    add_action_arguments,
+    run_action,
+)
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     get_database_alias,
     warn_about_repeated_options,
-)
-from django_leasequeue.management.job_actions import (
-    ACTION_SUBCOMMANDS,
-    add_action_arguments,
-    run_action,
 )
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
 )
 from django_leasequeue.management.relative_times import resolve_time_options
+from django_leasequeue.management.reports import (
+    group_reports,
+    job_errors,
+    stack_report,
+    stats_report,
+    worker_report,
+    workflow_report,
+)
+from django_leasequeue.management.reports import job_reports as reports
 from django_leasequeue.management.terminal import (
     TerminalWriter,
     convert_database_errors,

@@ -12,7 +12,8 @@ from django.core.management.base import CommandError
 from django.db import connections, router
 from django.utils.text import capfirst
 
-from django_leasequeue import db, routing
+from django_leasequeue import db
+from django_leasequeue.db import routing
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
@@ -32,13 +33,13 @@ from django_leasequeue.management.terminal import (
     get_system_username,
 )
 from django_leasequeue.models import Job, Queue, Worker
-from django_leasequeue.parsing import (
+from django_leasequeue.utils.parsing import (
     get_non_duration_meaning,
     is_duration,
     parse_duration,
     parse_time,
 )
-from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.utils.time_formats import format_local_time
 
 
 class QueueCommand(StrictOptionsCommand):

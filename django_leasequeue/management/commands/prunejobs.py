@@ -6,7 +6,6 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.jobs.queues import find_unknown_queues, format_task_queues
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
@@ -15,8 +14,12 @@ from django_leasequeue.management.arguments import (
 )
 from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.run_counts import merge_worker_reports
-from django_leasequeue.worker.child.pruner import delete_unused_rows
+from django_leasequeue.monitoring.runs.run_counts import merge_worker_reports
+from django_leasequeue.queues.queue_selection import (
+    find_unknown_queues,
+    format_task_queues,
+)
+from django_leasequeue.worker.chores.pruner import delete_unused_rows
 from django_leasequeue.worker.stopping import (
     StopState,
     create_stop_signal_handler,

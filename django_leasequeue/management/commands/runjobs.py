@@ -25,11 +25,6 @@ from django_leasequeue.conf import conf, get_raw_settings
 from django_leasequeue.db.transactions import is_same_database_in_subprocess
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.extensions import runjobs_wrappers
-from django_leasequeue.jobs.queues import (
-    find_unknown_queues,
-    format_task_queues,
-    get_declared_queues,
-)
 from django_leasequeue.management.arguments import (
     JoinWithCommasAction,
     StrictOptionsCommand,
@@ -38,11 +33,19 @@ from django_leasequeue.management.arguments import (
     parse_duration_argument,
 )
 from django_leasequeue.models import Job
-from django_leasequeue.parsing import parse_duration
+from django_leasequeue.queues.queue_selection import (
+    find_unknown_queues,
+    format_task_queues,
+    get_declared_queues,
+)
 from django_leasequeue.tasks import registry
-from django_leasequeue.user_code import StoppedBySignal
-from django_leasequeue.worker import log, output, threads
-from django_leasequeue.worker.child.thread_pool import TooManyThreads
+from django_leasequeue.utils.parsing import parse_duration
+from django_leasequeue.utils.user_code import StoppedBySignal
+from django_leasequeue.worker import threads
+from django_leasequeue.worker.connections.database_outage import (
+    IN_TRANSACTION_ERROR_MESSAGE,
+    get_unapplied_migrations,
+)
 from django_leasequeue.worker.connections.job_connections import (
     close_connections_outside_atomic,
 )
@@ -54,19 +57,17 @@ from django_leasequeue.worker.connections.statement_timeout import (
     StatementTimeout,
     remove_statement_timeout,
 )
-from django_leasequeue.worker.database_outage import (
-    IN_TRANSACTION_ERROR_MESSAGE,
-    get_unapplied_migrations,
-)
-from django_leasequeue.worker.drain import (
+from django_leasequeue.worker.execution.thread_pool import TooManyThreads
+from django_leasequeue.worker.options import InvalidOption, WorkerOptions
+from django_leasequeue.worker.reporting import log, output
+from django_leasequeue.worker.reporting.drain import (
     DrainProgress,
     count_due_jobs,
     create_progress_display,
     describe_pending_jobs,
     format_outcome_counts,
 )
-from django_leasequeue.worker.log import escape_for_terminal, logger
-from django_leasequeue.worker.options import InvalidOption, WorkerOptions
+from django_leasequeue.worker.reporting.log import escape_for_terminal, logger
 from django_leasequeue.worker.stopping import TIME_IS_UP, handle_stop_signals
 from django_leasequeue.worker.threads import without_tracing
 from django_leasequeue.worker.timed import record_timed_start

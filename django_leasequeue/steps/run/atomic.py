@@ -20,7 +20,7 @@ from django_leasequeue.steps.records import CompletedStep, record_step_in_transa
 from django_leasequeue.steps.run.generators import call_sync, run_generator_blocking
 from django_leasequeue.steps.run.results import serialize_result
 from django_leasequeue.worker.error_redaction import redact_error
-from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run.transaction_renewal import renew_lease_if_due
 
 if TYPE_CHECKING:

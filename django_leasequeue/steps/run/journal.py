@@ -20,7 +20,7 @@ from django_leasequeue.steps.records import (
 from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.steps.run.generators import Mutex, WaitGenerator
 from django_leasequeue.steps.run.places import get_code_checksum, get_item_numbers
-from django_leasequeue.tasks.redaction import REDACT_RESULT_KEY
+from django_leasequeue.tasks.values.redaction import REDACT_RESULT_KEY
 from django_leasequeue.worker.error_redaction import note_result
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ from collections.abc import Coroutine
 from types import CodeType, FrameType
 from typing import Any, Self
 
-from django_leasequeue.caller_warnings import warn_at_caller
 from django_leasequeue.steps.run import frames
 from django_leasequeue.steps.run.generators import (
     WaitGenerator,
@@ -19,6 +18,7 @@ from django_leasequeue.steps.run.generators import (
     run_generator_blocking,
 )
 from django_leasequeue.steps.run.loops import LoopGenerator, NextValue, ResumableLoop
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 # The instructions with which `break` and `return` drop an iterator. POP_ITER is from Python 3.14.
 _BREAK_INSTRUCTIONS = {"POP_TOP", "POP_ITER"}

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from django.db import Error
 
 from django_leasequeue import clock
-from django_leasequeue.jobs import events
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.outcomes import Released
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import get_stored_name
@@ -42,8 +42,8 @@ from django_leasequeue.steps.run.loop_sources import (
 )
 from django_leasequeue.steps.run.places import Item
 from django_leasequeue.steps.run.runner import StepRunner
-from django_leasequeue.validation import check_integer
-from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.utils.validation import check_integer
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 
 DEFAULT_BATCH_SIZE = 100
 # Slow items are stored at this interval, without waiting for the end of their batch.

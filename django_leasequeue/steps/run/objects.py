@@ -22,8 +22,8 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.managers import Dispatch
 from django_leasequeue.steps.run import library_errors
-from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.values import serialization
 
 Description = list[Any]
 #: Called with the name of a class, when the task needs an instance that wasn't stored.

@@ -8,9 +8,9 @@ from concurrent.futures import Future
 from typing import Any
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.steps.run.generators import WaitGenerator, run_generator_async
-from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 
 # Log a message when a run has waited this long for steps in other threads.
 _LOG_SLOW_STEP_AFTER_SECONDS = 10.0

@@ -8,7 +8,7 @@ from django.apps import apps
 
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.steps.run.generators import WaitGenerator
 
 # While a run waits for the database, it checks at this interval whether it has lost its lease.

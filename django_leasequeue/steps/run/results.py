@@ -23,11 +23,11 @@ from django_leasequeue.steps.run.generators import (
     call_sync,
     is_in_event_loop,
 )
-from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks.values import serialization
 from django_leasequeue.worker.error_redaction import note_result
 
 if TYPE_CHECKING:
-    from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
     from django_leasequeue.steps.run.runner import StepRunner
 
 _ADVICE = "Make the step's function return None or a small value, such as an id"

@@ -30,7 +30,7 @@ from django_leasequeue.exceptions import (
     JobTimeout,
     StepRefused,
 )
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
 from django_leasequeue.steps.lookups import get_stored_name
@@ -50,9 +50,12 @@ from django_leasequeue.steps.run.parallel import RunningSteps
 from django_leasequeue.steps.run.places import Scope, Scopes
 from django_leasequeue.steps.run.queries import BaseStepStore, StepQueries
 from django_leasequeue.steps.run.results import StepResults
+from django_leasequeue.worker.interruption.sigterm import (
+    arelease_on_sigterm,
+    release_on_sigterm,
+)
 from django_leasequeue.worker.liveness import StallDetectionPause
-from django_leasequeue.worker.log import log_job_message, logger
-from django_leasequeue.worker.run.sigterm import arelease_on_sigterm, release_on_sigterm
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 
 if TYPE_CHECKING:
     from django_leasequeue.steps.run.loops import ResumableLoop

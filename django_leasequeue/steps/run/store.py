@@ -13,9 +13,9 @@ from typing import Any
 from django.db import DataError, Error, IntegrityError
 
 from django_leasequeue.steps.run.queries import BaseStepStore, StepStoreUnavailable
+from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.threads import create_essential_thread
 

@@ -17,25 +17,25 @@ from uuid import UUID
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.claim import ClaimResult
-from django_leasequeue.jobs.claimed_job import new_claim_token
-from django_leasequeue.jobs.queue_pauses import SLOW_CLAIM_SECONDS, PausedQueues
-from django_leasequeue.jobs.queues import shortest_lease
+from django_leasequeue.jobs.leases.claim import ClaimResult
+from django_leasequeue.jobs.leases.claimed_job import new_claim_token
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_pauses import SLOW_CLAIM_SECONDS, PausedQueues
+from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.worker.child.rate_forecast import will_rate_allow_a_job
-from django_leasequeue.worker.connections.statement_timeout import (
-    StatementTimeout,
-    get_server_statement_timeout,
-)
-from django_leasequeue.worker.database_outage import (
+from django_leasequeue.worker.connections.database_outage import (
     DatabaseReachability,
     DatabaseRetry,
     StallReportingRetry,
 )
+from django_leasequeue.worker.connections.statement_timeout import (
+    StatementTimeout,
+    get_server_statement_timeout,
+)
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.wakeups.sleeping import Wakeup
 
 # Maximum and minimum seconds between checks for jobs whose lease has expired. The
 # checks are infrequent because each costs a query, and an idle worker should send only

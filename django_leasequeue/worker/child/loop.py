@@ -14,32 +14,32 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs import events
-from django_leasequeue.jobs.claim import ClaimResult
+from django_leasequeue.jobs.leases.claim import ClaimResult
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
 from django_leasequeue.signals import worker_started, worker_stopped
-from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import Claimer, JobSource
-from django_leasequeue.worker.child.deadlocks import DeadlockDetector
-from django_leasequeue.worker.child.dependency_checker import DependencyChecker
-from django_leasequeue.worker.child.executor import Executor
-from django_leasequeue.worker.child.idle import create_idle_sleep
-from django_leasequeue.worker.child.pruner import Pruner, TimedPruner
-from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.child.share_sweeper import ShareSweeper
-from django_leasequeue.worker.child.thread_pool import ThreadPool
-from django_leasequeue.worker.child.usage_reporter import UsageReporter
+from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
+from django_leasequeue.worker.chores.pruner import Pruner, TimedPruner
+from django_leasequeue.worker.chores.share_sweeper import ShareSweeper
+from django_leasequeue.worker.chores.usage_reporter import UsageReporter
+from django_leasequeue.worker.connections.database_outage import DatabaseReachability
 from django_leasequeue.worker.connections.shared_connections import share_connections
-from django_leasequeue.worker.database_outage import DatabaseReachability
+from django_leasequeue.worker.execution.deadlocks import DeadlockDetector
+from django_leasequeue.worker.execution.executor import Executor
+from django_leasequeue.worker.execution.runs import HeldRuns
+from django_leasequeue.worker.execution.thread_pool import ThreadPool
 from django_leasequeue.worker.liveness import ThreadWatch
-from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting import output
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.run.callbacks import send_worker_signal
-from django_leasequeue.worker.sleeping import PollBackoff, Wakeup
 from django_leasequeue.worker.stopping import StopLevel, StopState
 from django_leasequeue.worker.threads import without_tracing
+from django_leasequeue.worker.wakeups.idle import create_idle_sleep
+from django_leasequeue.worker.wakeups.sleeping import PollBackoff, Wakeup
 
 # Seconds between checks for expired leases and for prefetched jobs that haven't started.
 _HELD_JOB_CHECK_INTERVAL_SECONDS = 0.5

@@ -22,11 +22,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 from uuid import UUID
 
-from django_leasequeue.worker import liveness, log, output
+from django_leasequeue.worker import liveness
 from django_leasequeue.worker.child.autoreload import FileWatcher
-from django_leasequeue.worker.child.runs import HeldRuns, KilledRun
 from django_leasequeue.worker.child.stack_replies import reply_in_thread
-from django_leasequeue.worker.child.thread_pool import ThreadPool, TooManyThreads
+from django_leasequeue.worker.execution.runs import HeldRuns, KilledRun
+from django_leasequeue.worker.execution.thread_pool import ThreadPool, TooManyThreads
+from django_leasequeue.worker.interruption.program_marks import mark_new_programs
 from django_leasequeue.worker.messages import (
     Message,
     PipeReceiver,
@@ -37,10 +38,10 @@ from django_leasequeue.worker.messages import (
     get_stack_dump_signal,
 )
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.run.program_marks import mark_new_programs
-from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
+from django_leasequeue.worker.reporting import log, output
 from django_leasequeue.worker.stopping import StopLevel, StopSignalHandler, StopState
 from django_leasequeue.worker.threads import create_essential_thread, exit_worker
+from django_leasequeue.worker.wakeups.sleeping import SelfPipe, Wakeup
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.child.loop import WorkerLoop
@@ -127,7 +128,7 @@ def _run_worker(
     from django_leasequeue.steps.run.library_errors import load_botocore_errors
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import WorkerLoop
-    from django_leasequeue.worker.child.main_thread import MainThreadPool
+    from django_leasequeue.worker.execution.main_thread import MainThreadPool
     from django_leasequeue.worker.run import middleware
     from django_leasequeue.worker.supervisor.heartbeat import (
         delete_worker_row,

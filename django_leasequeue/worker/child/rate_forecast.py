@@ -8,11 +8,11 @@ from django_leasequeue import db
 from django_leasequeue.concurrency.waiting_lines import WAITING_JOB_ORDERING
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs.queue_pauses import in_paused_queues
 from django_leasequeue.models import Queue
 from django_leasequeue.models.line import WaitingJob, WaitingLine
-from django_leasequeue.worker.drain import selected_queues_filter
+from django_leasequeue.queues.queue_pauses import in_paused_queues
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting.drain import selected_queues_filter
 
 _MAX_LINES_TO_READ = 100
 

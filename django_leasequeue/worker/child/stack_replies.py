@@ -10,7 +10,7 @@ from typing import Any
 
 from django_leasequeue.conf import conf
 from django_leasequeue.states import StackProblem
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
 from django_leasequeue.worker.run.stacks import format_run_stack
 

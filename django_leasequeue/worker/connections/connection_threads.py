@@ -33,7 +33,7 @@ from django_leasequeue.worker.connections.job_connections import (
 )
 from django_leasequeue.worker.connections.sessions import CONNECTION_IDLE_SECONDS
 from django_leasequeue.worker.liveness import ThreadWatch, get_current_thread_runs
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.run.stacks import call_in_helper_thread
 from django_leasequeue.worker.run.transaction_renewal import get_job_of_context
 

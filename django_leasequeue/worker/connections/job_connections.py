@@ -33,7 +33,7 @@ from django_leasequeue.worker.connections import (
     statement_cancel,
 )
 from django_leasequeue.worker.liveness import StallDetectionPause
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.run import forks, leftover_state, transaction_renewal
 
 _Item = TypeVar("_Item")

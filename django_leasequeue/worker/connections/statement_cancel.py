@@ -36,7 +36,7 @@ from django_leasequeue.worker.connections.cancel_requests import (
     tag_statement,
 )
 from django_leasequeue.worker.liveness import StallDetectionPause
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.threads import call_without_tracing
 
 # Delay before JobTimeout is raised in the task, which lets a short statement, commit or

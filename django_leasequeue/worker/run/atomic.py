@@ -17,17 +17,18 @@ from typing import NamedTuple
 
 from django.db import Error, connections, transaction
 
-from django_leasequeue import db, origins
+from django_leasequeue import db
 from django_leasequeue.db.transactions import read_committed_transaction
-from django_leasequeue.jobs import error_list
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import (
+from django_leasequeue.jobs.errors import error_list
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.settle import (
     SettleResult,
     SettleStatus,
     classify_unwritten_outcomes,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
+from django_leasequeue.tasks import origins
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
@@ -37,7 +38,7 @@ from django_leasequeue.worker.liveness import (
     ThreadWatch,
     get_current_thread_runs,
 )
-from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.log_capture import LoggingForJob

@@ -19,27 +19,28 @@ from typing import Any
 from asgiref.sync import async_to_sync, sync_to_async
 from django.dispatch import Signal
 
-from django_leasequeue import origins, signals
+from django_leasequeue import signals
 from django_leasequeue.hooks import Callback, EndedRun, import_callable
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleResult, SettleStatus
-from django_leasequeue.loggers import mark_worker_thread
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_settled
-from django_leasequeue.tasks import registry, serialization
-from django_leasequeue.tasks.arguments import rebuild_arguments, rebuild_result
+from django_leasequeue.tasks import origins, registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
-from django_leasequeue.worker import output
-from django_leasequeue.worker.child.runs import KilledRun, Run
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.arguments import rebuild_arguments, rebuild_result
+from django_leasequeue.utils.loggers import mark_worker_thread
 from django_leasequeue.worker.connections.connection_threads import QueueThreadPool
 from django_leasequeue.worker.connections.job_connections import (
     JobConnections,
     close_thread_connections,
 )
 from django_leasequeue.worker.error_redaction import redact_error
-from django_leasequeue.worker.log import (
+from django_leasequeue.worker.execution.runs import KilledRun, Run
+from django_leasequeue.worker.reporting import output
+from django_leasequeue.worker.reporting.log import (
     LOST,
     get_outcome_label,
     log_discarded_outcome,

@@ -8,13 +8,13 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from django_leasequeue.loggers import in_worker_thread
 from django_leasequeue.private_api.connections import has_had_errors
 from django_leasequeue.private_api.event_loops import (
     call_on_playwright_use,
     get_running_loop_or_none,
     set_running_loop,
 )
+from django_leasequeue.utils.loggers import in_worker_thread
 
 #: Requests a new process, for the given reason. Only a supervised child sets this.
 replace_process: Callable[[str], None] | None = None

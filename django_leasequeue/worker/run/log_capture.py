@@ -15,14 +15,14 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.logs import current_job
-from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.tracebacks import (
     format_traceback,
     get_class_path,
     safe_str,
 )
+from django_leasequeue.utils.storable_text import make_storable_text
 from django_leasequeue.worker.error_redaction import get_redactor
 
 # The maximum size of a record's message, as (characters, bytes when encoded as JSON).
@@ -111,7 +111,7 @@ def _format_message(record: logging.LogRecord, redact: Callable[[str], str]) -> 
 def get_log_snapshot(job: ClaimedJob) -> dict[str, Any]:
     """Return a running job's latest log records, as keys for an entry of `job.errors`.
 
-    jobs/stored_logs.py describes the keys. The dictionary is empty if nothing was
+    jobs/errors/stored_logs.py describes the keys. The dictionary is empty if nothing was
     captured. Any thread may call this, since it runs none of the project's code.
     """
     buffer = job.log_buffer

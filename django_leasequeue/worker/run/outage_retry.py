@@ -10,7 +10,7 @@ from django_leasequeue import db
 from django_leasequeue.db.transactions import accepts_writes
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.reporting.log import logger
 
 T = TypeVar("T")
 

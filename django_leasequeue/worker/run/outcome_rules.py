@@ -51,8 +51,9 @@ from django_leasequeue.exceptions import (
     WorkersLost,
 )
 from django_leasequeue.fields import decode_json_column
-from django_leasequeue.jobs import error_list, events
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.errors import error_list
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -62,15 +63,15 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.serialization import try_dump_result
 from django_leasequeue.tasks.tracebacks import (
     build_traceback,
     clear_traceback_locals,
     describe_error,
     safe_str,
 )
+from django_leasequeue.tasks.values.serialization import try_dump_result
+from django_leasequeue.utils.storable_text import make_storable_text
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import (
     add_task_frame,
@@ -78,7 +79,7 @@ from django_leasequeue.worker.error_redaction import (
     note_result,
     redact_error,
 )
-from django_leasequeue.worker.log import log_job_message, logger, plural
+from django_leasequeue.worker.reporting.log import log_job_message, logger, plural
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
 
 # If a worker doesn't know a job's task, a deploy may be in progress. So the job is

@@ -10,21 +10,21 @@ from functools import partial
 
 from django.db import transaction
 
-from django_leasequeue import origins
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.settle import (
+from django_leasequeue.jobs.leases.settle import (
     SettleResult,
     SettleStatus,
     classify_unwritten_outcomes,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, Released, RetryLater
-from django_leasequeue.worker.child.runs import Run
+from django_leasequeue.tasks import origins
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.error_redaction import redact_error
-from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.execution.runs import Run
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run.callbacks import call_before_outcome
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.outage_retry import retry_during_outage

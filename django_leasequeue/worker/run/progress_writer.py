@@ -9,12 +9,12 @@ import threading
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.lease_guard import row_with_claim_token
+from django_leasequeue.jobs.leases.lease_guard import row_with_claim_token
 from django_leasequeue.models import Job
-from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.execution.runs import Run
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.threads import create_essential_thread
 
 # Minimum interval between two batches of progress writes.

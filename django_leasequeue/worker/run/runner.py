@@ -17,24 +17,31 @@ from typing import Any
 
 from asgiref.sync import async_to_sync
 
-from django_leasequeue import origins
 from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze, UnknownTask
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.private_api.event_loops import get_running_loop_or_none
-from django_leasequeue.tasks import registry, serialization
-from django_leasequeue.tasks.arguments import (
+from django_leasequeue.tasks import origins, registry
+from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.arguments import (
     may_have_annotated_values,
     rebuild_arguments,
 )
-from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.connections.connection_threads import (
     AsyncTaskConnections,
     DatabaseThreadPool,
 )
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.interruption.program_marks import set_thread_owner
+from django_leasequeue.worker.interruption.programs import end_programs
+from django_leasequeue.worker.interruption.sigterm import (
+    arelease_on_sigterm,
+    release_on_sigterm,
+)
+from django_leasequeue.worker.interruption.timeout import RunTimeLimit
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run import leftover_state
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.log_capture import LoggingForJob
@@ -52,10 +59,6 @@ from django_leasequeue.worker.run.outcome_rules import (
     too_many_crashes_outcome,
     unknown_task_outcome,
 )
-from django_leasequeue.worker.run.program_marks import set_thread_owner
-from django_leasequeue.worker.run.programs import end_programs
-from django_leasequeue.worker.run.sigterm import arelease_on_sigterm, release_on_sigterm
-from django_leasequeue.worker.run.timeout import RunTimeLimit
 
 # If a task returns one of these types, its body has not actually run. The values
 # describe each type in the error message.

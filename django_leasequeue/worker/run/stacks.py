@@ -23,9 +23,8 @@ from operator import is_
 from types import FrameType
 from typing import Any, TypeVar
 
-from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.private_api import asgiref_frames
-from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.tracebacks import (
     MAX_INNER_FRAMES,
     MAX_OUTER_FRAMES,
@@ -33,6 +32,7 @@ from django_leasequeue.tasks.tracebacks import (
     FrameLocation,
     get_class_path,
 )
+from django_leasequeue.utils.storable_text import make_storable_text
 from django_leasequeue.worker.run.transaction_renewal import get_job_of_context
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ Stack = list[FrameType]
 # The maximum number of different stacks that follow the job's main stack.
 MAX_OTHER_STACKS = 10
 _MAX_SOURCE_LINE_LENGTH = 200
-_EXECUTOR_MODULE = "django_leasequeue.worker.child.executor"
+_EXECUTOR_MODULE = "django_leasequeue.worker.execution.executor"
 _RUNNER_MODULE = "django_leasequeue.worker.run.runner"
 # The packages whose frames only lead to the project's code.
 _CALLER_PACKAGES = frozenset(

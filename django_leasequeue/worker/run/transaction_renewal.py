@@ -19,8 +19,8 @@ from django.db import Error, connections
 from django_leasequeue import clock
 from django_leasequeue.db import transactions
 from django_leasequeue.db.errors import in_transaction
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import row_with_claim_token
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.lease_guard import row_with_claim_token
 from django_leasequeue.private_api.connections import get_execute_wrappers
 from django_leasequeue.private_api.transactions import (
     needs_rollback,

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from django_leasequeue import clock
-from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 
 # With --drain, give up after this many child processes in a row die before starting a job.

@@ -12,13 +12,13 @@ from pathlib import Path
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.thread_usage import ThreadUsage
+from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.worker.child.__main__ import (
     STARTUP_BLOCKED_SIGNALS,
     ChildBootstrap,
     build_child_command,
 )
-from django_leasequeue.worker.log import logger, plural
+from django_leasequeue.worker.interruption.program_marks import set_mark
 from django_leasequeue.worker.messages import (
     JobKey,
     Message,
@@ -29,7 +29,7 @@ from django_leasequeue.worker.messages import (
     WatchdogFile,
 )
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.run.program_marks import set_mark
+from django_leasequeue.worker.reporting.log import logger, plural
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.stack_dumps import dump_task_stacks
 from django_leasequeue.worker.supervisor.stalls import StallMonitor

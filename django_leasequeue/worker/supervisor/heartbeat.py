@@ -17,7 +17,7 @@ from django.db import Error, connections, models
 from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
 from django_leasequeue.private_api.querysets import raw_delete
-from django_leasequeue.thread_usage import ThreadUsage
+from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.worker.connections.statement_timeout import (
     StatementTimeout,
     remove_statement_timeout,

@@ -20,11 +20,11 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobTimeout, UnknownTask
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.outcomes import (
     OUTCOME_NAMES,
     Cancelled,
@@ -34,19 +34,19 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.tracebacks import FrameLocation, build_traceback
-from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.connections.cancel_requests import (
     Session,
     cancel_session_statement,
 )
 from django_leasequeue.worker.connections.statement_cancel import log_cancel_failure
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.log import log_outcome
+from django_leasequeue.worker.execution.runs import KilledRun, Run
+from django_leasequeue.worker.interruption.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.reporting.log import log_outcome
 from django_leasequeue.worker.run.outcome_rules import (
     build_error_entry,
     permanent_failure_outcome,
 )
-from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
 from django_leasequeue.worker.supervisor.stack_dumps import TaskThread
 
 # Maximum seconds to wait for a killed run's SQL statements to be cancelled. After that,
@@ -75,7 +75,7 @@ class RunWithTimeout:
     deadline: float
     # The retry delay in seconds if this run times out, or None if the job then fails.
     retry_delay_seconds: float | None
-    # Seconds by which the child has asked to delay being killed; see child/timeout_policy.py.
+    # Seconds by which the child has asked to delay being killed; see execution/timeout_policy.py.
     kill_delay_seconds: float = 0.0
     # The run's open database sessions, as of `reported_at`.
     database_sessions: tuple[Session, ...] = ()

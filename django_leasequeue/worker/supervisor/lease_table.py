@@ -14,7 +14,7 @@ from typing import Any
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.claimed_job import LeaseTerms
+from django_leasequeue.jobs.leases.claimed_job import LeaseTerms
 
 # A lease is renewed this many times per lease period, so that it survives failed renewals.
 _RENEWALS_PER_LEASE_PERIOD = 3

@@ -5,13 +5,13 @@ from typing import Any
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.jobs import events
-from django_leasequeue.jobs.settle import SettleStatus
+from django_leasequeue.jobs.leases.settle import SettleStatus
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker.child.runs import KilledRun
-from django_leasequeue.worker.run.programs import start_ending_programs
+from django_leasequeue.worker.execution.runs import KilledRun
+from django_leasequeue.worker.interruption.programs import start_ending_programs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim
 

@@ -23,17 +23,21 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs.queues import shortest_lease
+from django_leasequeue.queues.queue_selection import shortest_lease
+from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import StackProblem
-from django_leasequeue.thread_usage import ThreadUsage
-from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
-from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.log import RELEASED, get_outcome_label, logger, plural
+from django_leasequeue.worker.execution.runs import KilledRun
+from django_leasequeue.worker.interruption.programs import reap_orphans
 from django_leasequeue.worker.messages import Message, StallReport
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.run.programs import reap_orphans
-from django_leasequeue.worker.sleeping import SelfPipe
+from django_leasequeue.worker.reporting.drain import DrainProgress
+from django_leasequeue.worker.reporting.log import (
+    RELEASED,
+    get_outcome_label,
+    logger,
+    plural,
+)
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
     JOB_RELEASE_TIMEOUT_SECONDS,
@@ -55,6 +59,7 @@ from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
+from django_leasequeue.worker.wakeups.sleeping import SelfPipe
 
 # Minimum seconds that a child gets to exit after announcing that it will. It holds no
 # jobs by then, so this only limits its log handlers and exit handlers.

@@ -8,7 +8,7 @@ from unittest import mock
 from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
 
-from django_leasequeue.contrib.celery import limits
+from django_leasequeue.contrib.celery.run import limits
 from tests.celery.shop.celery import app
 from tests.support.helpers import DEADLINE
 from tests.tasks import _append, announce_then_wait

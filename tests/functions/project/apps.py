@@ -12,7 +12,7 @@ class ProjectConfig(AppConfig):
     name = "tests.functions.project"
 
     def ready(self):
-        from django_leasequeue.worker.run import timeout
+        from django_leasequeue.worker.interruption import timeout
 
         gc.freeze()
         gc.enable()

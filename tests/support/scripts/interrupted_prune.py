@@ -10,10 +10,10 @@ import django
 
 
 def main():
-    from django_leasequeue.db import deletes
-    from django_leasequeue.jobs import remove
+    from django_leasequeue.db.queries import deletes
+    from django_leasequeue.jobs.actions import remove
     from django_leasequeue.models import Job
-    from django_leasequeue.worker.child.pruner import Pruner
+    from django_leasequeue.worker.chores.pruner import Pruner
 
     remove.PRUNE_BATCH_SIZE = 5
     delete, calls = deletes.delete_rows, []

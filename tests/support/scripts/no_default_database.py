@@ -21,9 +21,9 @@ async def adispatch(task):
 
 def main(routed):
     from django_leasequeue import Dedup
-    from django_leasequeue.jobs.queues import QueueSelection
     from django_leasequeue.models import Job
     from django_leasequeue.outcomes import Succeeded
+    from django_leasequeue.queues.queue_selection import QueueSelection
     from tests.tasks import add
 
     jobs = Job.objects if routed else Job.objects.using("other")

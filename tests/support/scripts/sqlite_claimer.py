@@ -63,9 +63,9 @@ def has_pending_jobs():
 
 
 def claim_and_settle(out):
-    from django_leasequeue.jobs.queues import QueueSelection
     from django_leasequeue.models import Job
     from django_leasequeue.outcomes import Succeeded
+    from django_leasequeue.queues.queue_selection import QueueSelection
 
     jobs = Job.objects
     claimed = jobs.claim(

@@ -10,7 +10,7 @@ class HangingHandler(logging.Handler):
     """A handler that hangs holding its lock, as AdminEmailHandler can without EMAIL_TIMEOUT."""
 
     def emit(self, record):
-        from django_leasequeue.worker import output
+        from django_leasequeue.worker.reporting import output
 
         output.HANG_THRESHOLD_SECONDS = 0.2
         threading.Event().wait()

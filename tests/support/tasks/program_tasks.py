@@ -197,7 +197,7 @@ def fail_beside_shared_pool(directory):
 
 @task(timeout=TIMEOUT_SECONDS)
 def time_out_without_storing():
-    from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
+    from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 
     OutcomeWriter.queue_outcome = lambda *_: _has_outcome.set()
     while True:

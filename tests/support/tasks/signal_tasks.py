@@ -12,7 +12,7 @@ from contextlib import suppress
 from unittest import mock
 
 from django_leasequeue import Discard, task
-from django_leasequeue.worker.run import sigterm
+from django_leasequeue.worker.interruption import sigterm
 from tests.support.helpers import DEADLINE, eventually
 from tests.tasks import _append
 

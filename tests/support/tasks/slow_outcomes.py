@@ -5,8 +5,8 @@ If the loop claims another job meanwhile, the outcome is never stored.
 
 from queue import SimpleQueue
 
-from django_leasequeue.worker.child.executor import Executor
-from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
+from django_leasequeue.worker.execution.executor import Executor
+from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 
 _get_max_jobs_to_claim = Executor.get_max_jobs_to_claim
 _write_batch = OutcomeWriter._write_batch

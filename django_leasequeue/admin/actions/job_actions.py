@@ -1,0 +1,627 @@
+"""Views for the admin actions on jobs, offered in the change list and on a job's page.
+
+Each action asks for confirmation, changes the jobs, logs the changes and reports the
+result. The confirmation form contains the job ids, so only the confirmed jobs are
+changed. `action_descriptions` defines the individual actions.
+"""
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from typing import Any
+
+from django.contrib import admin, messages
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.models import LogEntry
+from django.contrib.admin.views.main import SEARCH_VAR
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.db import DatabaseError, connections, router
+from django.db.models import QuerySet
+from django.http import (
+    HttpRequest,
+    HttpResponse,
+    HttpResponseRedirect,
+    QueryDict,
+)
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path, reverse
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+
+from django_leasequeue.admin import display
+from django_leasequeue.admin.actions.action_descriptions import (
+    CANCEL_ACTION,
+    MODIFY_ACTION,
+    RELEASE_ACTION,
+    REMOVE_ACTION,
+    RETRY_ACTION,
+    RUN_NOW_ACTION,
+    JobAction,
+    JobIdsByOutcome,
+)
+from django_leasequeue.admin.actions.change_form import JobChangeForm
+from django_leasequeue.admin.base import (
+    BREADCRUMBS_USE_LIST_MARKUP,
+    AnnotatedJob,
+    ReadOnlyAdmin,
+    get_admin_user_label,
+    user_has_perm,
+)
+from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
+from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
+from django_leasequeue.jobs.actions import retry
+from django_leasequeue.jobs.actions import wording as actions
+from django_leasequeue.jobs.actions.change import ChangeRequest
+from django_leasequeue.jobs.errors.error_filter import ErrorFilter
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.models import Job
+from django_leasequeue.states import Status
+from django_leasequeue.tasks.origins import dispatched_by
+from django_leasequeue.workflows import followers
+
+logger = logging.getLogger("django_leasequeue.admin")
+# Maximum number of jobs that one action changes. It equals the size limit of the job list.
+MAX_JOBS_PER_ACTION = 10_000
+# Maximum number of entries in a summary: job ids in a result message, or rows in the
+# confirmation page's table of tasks.
+MAX_ITEMS_IN_SUMMARY = 20
+
+
+def _make_changelist_action(
+    job_action: JobAction,
+) -> Callable[["JobActionsAdmin", HttpRequest, QuerySet[Job]], HttpResponse | None]:
+    """Return a ModelAdmin action method that runs `job_action` from the change list."""
+
+    @admin.action(
+        description=job_action.action_menu_label, permissions=[job_action.name]
+    )
+    def run_action(
+        self: "JobActionsAdmin", request: HttpRequest, queryset: QuerySet[Job]
+    ) -> HttpResponse | None:
+        return self._handle_changelist_action(request, queryset, job_action)
+
+    return run_action
+
+
+def _make_permission_check(
+    name: str,
+) -> Callable[["JobActionsAdmin", HttpRequest], bool]:
+    """Return a ModelAdmin method that checks the permission `leasequeue.<name>`."""
+    return lambda self, request: user_has_perm(request, f"leasequeue.{name}")
+
+
+class JobActionsAdmin(ReadOnlyAdmin):
+    """Adds the job actions to JobAdmin. Each one asks for confirmation first."""
+
+    verbs = (
+        CANCEL_ACTION,
+        RETRY_ACTION,
+        RUN_NOW_ACTION,
+        MODIFY_ACTION,
+        RELEASE_ACTION,
+        REMOVE_ACTION,
+    )
+    actions = tuple(verb.name for verb in verbs)
+
+    # --- Permissions
+
+    has_cancel_permission = _make_permission_check("cancel_job")
+    has_retry_permission = _make_permission_check("retry_job")
+    has_run_permission = _make_permission_check("run_job")
+    has_modify_permission = _make_permission_check("modify_job")
+    has_release_permission = _make_permission_check("release_job")
+
+    def has_remove_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may delete jobs with the "remove" action.
+
+        This checks Django's standard delete permission. has_delete_permission() stays
+        False, because Django's own delete view would also delete running jobs.
+        """
+        return user_has_perm(request, "leasequeue.delete_job")
+
+    def _has_action_permission(
+        self, request: HttpRequest, job_action: JobAction
+    ) -> bool:
+        return getattr(self, f"has_{job_action.name}_permission")(request)
+
+    # --- Actions in the change list
+
+    cancel = _make_changelist_action(CANCEL_ACTION)
+    retry = _make_changelist_action(RETRY_ACTION)
+    run = _make_changelist_action(RUN_NOW_ACTION)
+    modify = _make_changelist_action(MODIFY_ACTION)
+    release = _make_changelist_action(RELEASE_ACTION)
+    remove = _make_changelist_action(REMOVE_ACTION)
+
+    def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Job]) -> None:
+        """Delete the jobs, except running ones.
+
+        Django calls this only if a subclass enables the standard "delete selected"
+        action.
+        """
+        jobs: Any = queryset
+        jobs.remove()
+
+    def delete_model(self, request: HttpRequest, obj: Job) -> None:
+        """Delete the job unless it is running.
+
+        Django calls this only if a subclass enables the standard delete view.
+        """
+        Job.objects.using(obj._state.db).filter(pk=obj.pk).remove()
+
+    def _handle_changelist_action(
+        self, request: HttpRequest, queryset: QuerySet[Job], job_action: JobAction
+    ) -> HttpResponse | None:
+        """Show the confirmation page for an action, or run the action once the user has
+        confirmed.
+        """
+        form = None
+        if "jobs" in request.POST:
+            ids = parse_job_ids(request.POST["jobs"], MAX_JOBS_PER_ACTION)
+            form = self._get_action_form(request, job_action, ids, request.POST)
+            if self._validate_action_form(request, form):
+                # A job may have changed while the confirmation page was open, so skip
+                # jobs that no longer match the list's filters. Don't repeat the text
+                # search, though: it has a time limit and might miss jobs that the user
+                # confirmed.
+                matching, _ids = getattr(queryset, "rows_and_ids", (None, None))
+                changelist = getattr(queryset, "changelist", None)
+                errors = changelist and changelist.error_filter
+                self._run_action(request, job_action, ids, form, matching, errors)
+                return None
+            queryset = self.get_queryset(request).filter(pk__in=ids)
+        jobs_by_id, is_truncated, is_partial = self._fetch_selected_jobs(
+            request, queryset
+        )
+        return self._render_confirmation(
+            request,
+            job_action,
+            jobs_by_id,
+            form=form or self._get_action_form(request, job_action, [*jobs_by_id]),
+            is_truncated=is_truncated,
+            is_partial=is_partial,
+            back_url=request.get_full_path(),
+            hidden_fields={
+                "action": job_action.name,
+                "select_across": "1",
+                ACTION_CHECKBOX_NAME: str(next(iter(jobs_by_id), "")),
+                "jobs": ",".join(map(str, jobs_by_id)),
+                **_build_claim_counts_hidden_field(
+                    job_action, {pk: row.claims for pk, row in jobs_by_id.items()}
+                ),
+            },
+        )
+
+    def _fetch_selected_jobs(
+        self, request: HttpRequest, queryset: QuerySet[Job]
+    ) -> tuple[dict[int, Any], bool, bool]:
+        """Return the jobs selected in the list by id, and the flags of _render_confirmation()."""
+        if request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
+            # Fetch the selected jobs by id instead of repeating the text search, which
+            # has a time limit and might stop before it finds them.
+            selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
+            queryset = self.get_queryset(request).filter(pk__in=selected_ids)
+        changelist = getattr(queryset, "changelist", None)
+        columns = ("pk", "status", "claims", "task", "queue", "current_wait")
+        rows = list(
+            queryset.values_list(*columns, named=True)[: MAX_JOBS_PER_ACTION + 1]
+        )
+        return (
+            {row.pk: row for row in rows[:MAX_JOBS_PER_ACTION]},
+            len(rows) > MAX_JOBS_PER_ACTION
+            or bool(changelist and changelist.is_truncated),
+            bool(changelist and changelist.continue_search_url),
+        )
+
+    # --- Actions on a job's page
+
+    def get_urls(self) -> list[URLPattern]:
+        action_urls = [
+            path(
+                f"<int:pk>/{job_action.name}/",
+                self.admin_site.admin_view(
+                    partial(self._single_job_action_view, job_action=job_action)
+                ),
+                name=_get_action_url_name(job_action),
+            )
+            for job_action in self.verbs
+        ]
+        return action_urls + super().get_urls()
+
+    def render_change_form(
+        self,
+        request: HttpRequest,
+        context: dict[str, Any],
+        add: bool = False,
+        change: bool = False,
+        form_url: str = "",
+        obj: AnnotatedJob | None = None,
+    ) -> HttpResponse:
+        """Render the job's page, with a button for each action that the user can apply to it."""
+        if obj is not None:
+            context["job_actions"] = self._get_action_buttons(request, obj)
+        return super().render_change_form(request, context, add, change, form_url, obj)
+
+    def _get_action_buttons(
+        self, request: HttpRequest, job: AnnotatedJob
+    ) -> list[dict[str, Any]]:
+        """Return the label and URL of each button on a job's page."""
+        return [
+            {
+                "label": job_action.label,
+                "url": reverse(
+                    f"{self.admin_site.name}:{_get_action_url_name(job_action)}",
+                    args=[job.pk],
+                ),
+            }
+            for job_action in self.verbs
+            if job.status in job_action.action.allowed_statuses
+            and job_action.is_applicable_to_job(job)
+            and self._has_action_permission(request, job_action)
+        ]
+
+    def _single_job_action_view(
+        self, request: HttpRequest, pk: int, job_action: JobAction
+    ) -> HttpResponse:
+        """Confirm (GET) or run (POST) an action on a single job."""
+        job = self.get_object(request, str(pk))
+        if not (
+            self.has_view_permission(request, job)
+            and self._has_action_permission(request, job_action)
+        ):
+            raise PermissionDenied
+        site = self.admin_site.name
+        if job is None:
+            self._show_result_messages(request, job_action, {"gone": {pk: None}})
+            return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
+        back_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
+        data = request.POST if request.method == "POST" else None
+        form = self._get_action_form(request, job_action, [pk], data, job)
+        if data is None or not self._validate_action_form(request, form):
+            return self._render_confirmation(
+                request,
+                job_action,
+                {pk: job},
+                form=form,
+                back_url=back_url,
+                subtitle=job,
+                hidden_fields=_build_claim_counts_hidden_field(
+                    job_action, {pk: job.claims}
+                ),
+            )
+        if pk in self._run_action(request, job_action, [pk], form).get("removed", ()):
+            back_url = reverse(f"{site}:leasequeue_job_changelist")
+        return HttpResponseRedirect(back_url)
+
+    # --- Confirming, running and reporting an action
+
+    def _get_action_form(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        ids: list[int],
+        data: QueryDict | None = None,
+        job: AnnotatedJob | None = None,
+    ) -> JobChangeForm | None:
+        """Return the action's input form, or None if it needs no input.
+
+        `data` is the POST data, if any. `job` is given when the action applies to a
+        single job.
+        """
+        if job_action.form is None:
+            return None
+        can_view_data = self.has_see_arguments_permission(request)
+        jobs = self.get_queryset(request)
+        return job_action.form(data, jobs, ids, job=job, can_view_data=can_view_data)
+
+    def _validate_action_form(
+        self, request: HttpRequest, form: JobChangeForm | None
+    ) -> bool:
+        """Return True if there is no form or it is valid. Otherwise show an error message."""
+        if form is None or form.is_valid():
+            return True
+        text = _("Nothing was changed: see below.")
+        self.message_user(request, text, messages.ERROR)
+        return False
+
+    def _render_confirmation(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        jobs_by_id: dict[int, Any],
+        *,
+        form: JobChangeForm | None,
+        back_url: str,
+        is_truncated: bool = False,
+        is_partial: bool = False,
+        subtitle: Job | None = None,
+        hidden_fields: dict[str, Any] | None = None,
+    ) -> TemplateResponse:
+        """Render the confirmation page, which shows what the action would do to the jobs.
+
+        Two flags make the page warn that the selection is incomplete:
+
+        - `is_truncated`: more jobs match than one action can include.
+        - `is_partial`: the search covered only part of the table, so more jobs may
+          match.
+        """
+        status_counts = Counter(job.status for job in jobs_by_id.values())
+        task_counts = Counter(
+            (job.task, job.queue)
+            for job in jobs_by_id.values()
+            if job.status in job_action.action.allowed_statuses
+        ).most_common()
+        changeable_ids = [
+            pk
+            for pk, job in jobs_by_id.items()
+            if job.status in job_action.action.allowed_statuses
+        ]
+        order = [*(value for value in Status.values if value in status_counts)]
+        order += sorted(status_counts.keys() - set(order))
+        unknown = _("not changed: its status is from a newer release")
+        context = {
+            **self.admin_site.each_context(request),
+            "title": job_action.title,
+            "subtitle": subtitle,
+            "opts": self.opts,
+            "crumbs": self._get_breadcrumbs(subtitle),
+            "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
+            "label": job_action.label,
+            "rows": [
+                {
+                    "status": display.render_status_badge(status),
+                    "count": status_counts[status],
+                    "effect": job_action.effect_descriptions_by_status.get(
+                        status, unknown
+                    ),
+                }
+                for status in order
+            ],
+            "changeable_count": len(changeable_ids),
+            "suspended_warning": job_action is RUN_NOW_ACTION
+            and _get_suspended_jobs_warning(jobs_by_id.values()),
+            "form": form,
+            "truncated_count": len(jobs_by_id) if is_truncated else None,
+            "is_partial": is_partial,
+            "task_counts": [
+                (display.truncate_name(task), display.truncate_name(queue), count)
+                for (task, queue), count in task_counts[:MAX_ITEMS_IN_SUMMARY]
+            ],
+            "other_tasks_count": sum(
+                count for _pair, count in task_counts[MAX_ITEMS_IN_SUMMARY:]
+            ),
+            "hidden_fields": (hidden_fields or {}).items(),
+            "back_url": back_url,
+            **describe_selected_causes(self, request, changeable_ids),
+            **self._get_extra_confirmation_context(
+                request, job_action, changeable_ids, subtitle
+            ),
+        }
+        request.current_app = self.admin_site.name
+        return TemplateResponse(request, "admin/leasequeue/job/confirm.html", context)
+
+    def _get_extra_confirmation_context(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        ids: list[int],
+        job: Job | None,
+    ) -> dict[str, Any]:
+        """Return more context for confirming an action. `job` is None in the change list."""
+        return {}
+
+    def _get_breadcrumbs(self, job: Job | None) -> Iterator[dict[str, Any]]:
+        site = self.admin_site.name
+        label = capfirst(self.opts.verbose_name_plural)
+        yield {"url": reverse(f"{site}:leasequeue_job_changelist"), "label": label}
+        if job is not None:
+            url = reverse(f"{site}:leasequeue_job_change", args=[job.pk])
+            yield {"url": url, "label": str(job)}
+
+    def _run_action(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        ids: list[int],
+        form: JobChangeForm | None,
+        matching: QuerySet[Job] | None = None,
+        error_filter: ErrorFilter | None = None,
+    ) -> JobIdsByOutcome:
+        """Run the action, log each changed job, and show the user the result.
+
+        `matching` is the filtered queryset of the change list. Jobs that no longer
+        match it or `error_filter` are skipped. Return the job ids grouped by outcome,
+        such as "cancelled".
+        """
+        results: JobIdsByOutcome = {}
+        rescheduled: list[Job] = []
+        alias = router.db_for_write(Job)
+        options = {} if form is None else form.changes
+        if job_action.skips_jobs_restarted_since_page_load:
+            options["claims"] = parse_claim_count_by_job_id(
+                request.POST.get("runs", "")
+            )
+        table = Job.objects.using(alias)
+        expiring = []
+        if job_action is MODIFY_ACTION:
+            expiring = ChangeRequest(**options).find_jobs_due_after_expiry(table, ids)
+            options["let_expire"] = True
+        id_batches = (
+            retry.split_into_retry_batches(table, ids)
+            if job_action is RETRY_ACTION
+            else list(sorted_id_batches(ids))
+        )
+        for index, batch in enumerate(id_batches):
+            rows = self.get_queryset(request).using(alias).order_by()
+            jobs = {job.pk: job for job in rows.filter(pk__in=batch).only("task")}
+            chosen: QuerySet[Job] = table.filter(pk__in=[*jobs])
+            if matching is not None:
+                still_matching = matching.using(alias).order_by().filter(pk__in=batch)
+                chosen = chosen.filter(pk__in=still_matching.values("pk"))
+            if error_filter:
+                chosen = error_filter.filter_batch(chosen, batch)
+            try:
+                with dispatched_by(get_admin_user_label(request)):
+                    batch_results = job_action.apply(chosen, **options)
+            except DatabaseError:
+                if connections[alias].in_atomic_block:
+                    raise
+                logger.exception("Not all jobs could be changed (%s).", job_action.name)
+                results["refused"] = dict.fromkeys(chain(*id_batches[index:]))
+                break
+            batch_results["unmatched"] = dict.fromkeys(
+                set(jobs).difference(*batch_results.values())
+            )
+            batch_results.setdefault("gone", {}).update(
+                dict.fromkeys(set(batch) - jobs.keys())
+            )
+            for outcome, outcome_ids in batch_results.items():
+                results.setdefault(outcome, {}).update(outcome_ids)
+                changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
+                self._log_changed_jobs(request, job_action, outcome, changed)
+                if actions.only_reschedules(outcome, options):
+                    rescheduled += changed
+        self._show_result_messages(request, job_action, results)
+        if warning := _get_suspended_jobs_warning(rescheduled):
+            self.message_user(request, warning, messages.WARNING)
+        if lost := dict.fromkeys(results.get("changed", {}).keys() & expiring):
+            text = _(
+                "These jobs now expire before they are due, and won't run: %(jobs)s."
+            )
+            self.message_user(
+                request, text % {"jobs": format_job_ids(lost)}, messages.WARNING
+            )
+        if "retried" in results and "refused" not in results:
+            cancelled = followers.get_dependents_still_cancelled(
+                table, results["retried"]
+            )
+            self._warn_about_cancelled_dependents(request, cancelled)
+        return results
+
+    def _log_changed_jobs(
+        self, request: HttpRequest, job_action: JobAction, outcome: str, jobs: list[Job]
+    ) -> None:
+        """Add an entry for each job to the admin's log, if the outcome is a change."""
+        if jobs and (text := job_action.get_log_message(outcome)):
+            # request.user is never anonymous here, since the admin requires a login.
+            user: Any = request.user
+            LogEntry.objects.log_actions(
+                user.pk, jobs, job_action.log_entry_action_flag, change_message=text
+            )
+
+    def _warn_about_cancelled_dependents(
+        self, request: HttpRequest, cancelled: followers.CancelledDependentJobs
+    ) -> None:
+        """Warn that some jobs stay cancelled even though a job that they depend on was retried.
+
+        Also warn about retried jobs that will be cancelled again, because a job that
+        they depend on didn't succeed.
+        """
+        cancelled_again_message = _(
+            "Cancelled again, since a job that they follow did not succeed: %(jobs)s. "
+            "“Resume workflow” also retries that job, if it has failed."
+        )
+        left_cancelled_message = _(
+            "These followers stay cancelled unless you resume the workflow or retry them too: "
+            "%(jobs)s."
+        )
+        for text, ids in (
+            (cancelled_again_message, cancelled.cancelled_again),
+            (left_cancelled_message, cancelled.left_cancelled),
+        ):
+            if ids:
+                jobs = ", ".join(map(str, ids[:MAX_ITEMS_IN_SUMMARY])) + (
+                    " …" if ids[MAX_ITEMS_IN_SUMMARY:] else ""
+                )
+                self.message_user(request, text % {"jobs": jobs}, messages.WARNING)
+
+    def _show_result_messages(
+        self, request: HttpRequest, job_action: JobAction, results: JobIdsByOutcome
+    ) -> None:
+        """Show the user one message for each outcome of the action."""
+        for outcome, template in job_action.result_messages.items():
+            if ids := results.get(outcome):
+                text = template % {"count": len(ids), "jobs": format_job_ids(ids)}
+                level = (
+                    messages.SUCCESS
+                    if job_action.get_log_message(outcome)
+                    else messages.WARNING
+                )
+                self.message_user(request, text, level)
+
+
+def _get_action_url_name(job_action: JobAction) -> str:
+    return f"leasequeue_job_{job_action.name}"
+
+
+def _get_suspended_jobs_warning(jobs: Iterable[Any]) -> str:
+    """Return a warning about the jobs that are in a sleep or wait, or "" if there are none."""
+    ids = dict.fromkeys(job.pk for job in jobs if job.current_wait is not None)
+    text = _(
+        "A new due time doesn't end a sleep or a wait for a signal. If these jobs run early, "
+        "they go back to waiting: %(jobs)s."
+    )
+    return text % {"jobs": format_job_ids(ids)} if ids else ""
+
+
+def _build_claim_counts_hidden_field(
+    job_action: JobAction, claims: dict[int, int]
+) -> dict[str, str]:
+    """Return a hidden form field that records how often each job has been claimed by a worker.
+
+    If a job's count is higher by the time the user confirms, a worker has started the
+    job again, and the action skips it. Return {} for actions that don't check this.
+    """
+    if not job_action.skips_jobs_restarted_since_page_load:
+        return {}
+    return {"runs": ",".join(f"{pk}:{number}" for pk, number in claims.items())}
+
+
+def format_job_ids(ids: dict[int, int | None]) -> str:
+    """Format job ids for a message. If another job prevented a job's change, name that job too."""
+    labels = [
+        str(pk)
+        if ids[pk] is None
+        else _("%(job)s (job %(other)s has it)") % {"job": pk, "other": ids[pk]}
+        for pk in sorted(ids)[:MAX_ITEMS_IN_SUMMARY]
+    ]
+    text = ", ".join(labels)
+    if len(ids) <= MAX_ITEMS_IN_SUMMARY:
+        return text
+    return _("%(jobs)s and %(count)d more") % {
+        "jobs": text,
+        "count": len(ids) - MAX_ITEMS_IN_SUMMARY,
+    }
+
+
+# --- Parsing the hidden fields of the confirmation form
+
+
+def parse_job_ids(text: str, limit: int) -> list[int]:
+    """Parse comma-separated job ids into a sorted list.
+
+    Raise BadRequest if an id is invalid, or if there are none or more than `limit`.
+    """
+    try:
+        ids = sorted({int(part) for part in text.split(",")})
+    except ValueError as error:
+        raise BadRequest("Invalid job ids.") from error
+    if not 0 < ids[0] <= ids[-1] <= MAX_JOB_ID:
+        raise BadRequest("Invalid job ids.")
+    if len(ids) > limit:
+        raise BadRequest(f"More than {limit} jobs.")
+    return ids
+
+
+def parse_claim_count_by_job_id(text: str) -> dict[int, int]:
+    """Parse "id:count,id:count,..." into {job id: number of times it was claimed}.
+
+    Raise BadRequest if the string is malformed.
+    """
+    try:
+        pairs = [part.split(":") for part in text.split(",") if part]
+        return {int(pk): int(number) for pk, number in pairs}
+    except ValueError as error:
+        raise BadRequest("Invalid job runs.") from error

@@ -1,0 +1,112 @@
+"""The admin page that shows the present stack and last log records of a running job."""
+
+from typing import Any
+
+from django.contrib import messages
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.db import router
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path, reverse
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+
+from django_leasequeue.admin.base import ReadOnlyAdmin, never_atomic
+from django_leasequeue.admin.jobs.job_log import render_log
+from django_leasequeue.models import Job
+from django_leasequeue.monitoring import stack_requests
+from django_leasequeue.states import StackProblem, Status
+from django_leasequeue.utils.time_formats import format_local_time
+
+# Seconds that a click on the button waits for SQLite's write lock.
+_LOCK_TIMEOUT_SECONDS = 3.0
+
+
+class StackPageAdmin(ReadOnlyAdmin):
+    """Adds the button "Show stack" and its page to JobAdmin."""
+
+    def get_urls(self) -> list[URLPattern]:
+        page = self.admin_site.admin_view(self.stack_page)
+        # On SQLite, a transaction around the view would wait for the lock that the
+        # hanging job may hold, or fail at once when it writes after reading.
+        url = path("<int:pk>/stack/", never_atomic(page), name="leasequeue_job_stack")
+        return [url, *super().get_urls()]
+
+    def render_change_form(
+        self,
+        request: HttpRequest,
+        context: dict[str, Any],
+        add: bool = False,
+        change: bool = False,
+        form_url: str = "",
+        obj: Job | None = None,
+    ) -> HttpResponse:
+        """Render the job's page, with the button if the job is running."""
+        if (
+            obj
+            and obj.status == Status.RUNNING
+            and self.has_see_arguments_permission(request)
+        ):
+            context["stack_url"] = self._reverse_job_url("stack", obj.pk)
+        return super().render_change_form(request, context, add, change, form_url, obj)
+
+    def stack_page(self, request: HttpRequest, pk: int) -> HttpResponse:
+        """Ask the worker for the stack (POST), or show the reply to `?request=` (GET).
+
+        The view never waits for the worker. Instead, the page reloads until it has the reply.
+        """
+        job = self.get_object(request, str(pk))
+        if not (
+            self.has_view_permission(request, job)
+            and self.has_see_arguments_permission(request)
+        ):
+            raise PermissionDenied
+        list_url = self._reverse_job_url("changelist")
+        if job is None:
+            error = stack_requests.StackUnavailable(StackProblem.JOB_NOT_FOUND, pk)
+            self.message_user(request, str(error), messages.WARNING)
+            return HttpResponseRedirect(list_url)
+        job_url, using = self._reverse_job_url("change", pk), router.db_for_write(Job)
+        context = self.get_page_context(
+            request,
+            _("Stack of job %(job)s") % {"job": pk},
+            (capfirst(str(self.opts.verbose_name_plural)), list_url),
+            (str(job), job_url),
+        )
+        context |= {"job_url": job_url, "is_running": job.status == Status.RUNNING}
+        try:
+            if request.method == "POST":
+                request_id = stack_requests.request_stack(
+                    pk, using, _LOCK_TIMEOUT_SECONDS
+                )
+                return HttpResponseRedirect(
+                    f"{self._reverse_job_url('stack', pk)}?request={request_id}"
+                )
+            if "request" in request.GET:
+                context |= _get_reply_context(pk, request.GET["request"], using)
+        except stack_requests.StackUnavailable as error:
+            context["problem"] = str(error)
+        headers = {"Refresh": "1"} if context.get("is_waiting") else None
+        return TemplateResponse(
+            request, "admin/leasequeue/job/stack.html", context, headers=headers
+        )
+
+    def _reverse_job_url(self, name: str, *args: int) -> str:
+        return reverse(f"{self.admin_site.name}:leasequeue_job_{name}", args=args)
+
+
+def _get_reply_context(job_id: int, request_id: str, using: str) -> dict[str, Any]:
+    try:
+        request_pk = int(request_id)
+    except ValueError as error:
+        raise BadRequest("Invalid request id.") from error
+    reply = stack_requests.read_reply(
+        job_id, request_pk, using, stack_requests.DEFAULT_TIMEOUT_SECONDS
+    )
+    if reply is None:
+        return {"is_waiting": True}
+    return {
+        "reply": reply,
+        "at": format_local_time(reply.at),
+        "log": render_log(reply.log),
+    }

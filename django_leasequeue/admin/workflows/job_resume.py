@@ -1,0 +1,377 @@
+"""The admin's views for resuming workflows: from the job list, a job's page or a group's page.
+
+The confirmation form contains the ids of the jobs that it lists, and only those can
+change.
+"""
+
+import logging
+from collections.abc import Collection, Mapping
+from typing import Any
+from urllib.parse import urlencode
+
+from django.contrib import admin, messages
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.db import DatabaseError, connections, router
+from django.db.models import QuerySet
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import URLPattern, path, reverse
+from django.utils.translation import gettext as _
+
+from django_leasequeue import db
+from django_leasequeue.admin import display
+from django_leasequeue.admin.actions.action_descriptions import (
+    RESUME_ACTION,
+    RETRY_ACTION,
+    JobAction,
+    get_ids_by_outcome,
+)
+from django_leasequeue.admin.actions.job_actions import (
+    MAX_ITEMS_IN_SUMMARY,
+    MAX_JOBS_PER_ACTION,
+    JobActionsAdmin,
+    format_job_ids,
+    parse_job_ids,
+)
+from django_leasequeue.admin.base import (
+    AnnotatedJob,
+    get_admin_user_label,
+)
+from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
+from django_leasequeue.admin.jobs.job_page import (
+    get_current_long_steps,
+    get_current_round_steps,
+)
+from django_leasequeue.jobs.actions.retry_warnings import find_outdated_jobs
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.models import Job
+from django_leasequeue.states import Status
+from django_leasequeue.steps.resuming import (
+    list_completed_step_names,
+    list_jobs_with_steps,
+)
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
+from django_leasequeue.tasks.origins import dispatched_by
+from django_leasequeue.utils.validation import check_storable_string
+from django_leasequeue.workflows.dependencies import get_cancelled_dependent_ids
+from django_leasequeue.workflows.followers import MAX_REPORTED_CANCELLED_JOBS
+from django_leasequeue.workflows.resume import resume
+from django_leasequeue.workflows.resume_plan import (
+    ReadLimit,
+    Workflow,
+    list_jobs_by_kind,
+)
+from django_leasequeue.workflows.resume_warnings import get_resume_warnings
+
+logger = logging.getLogger("django_leasequeue.admin")
+# How much of a workflow is read to decide whether a page gets the button.
+BUTTON_READ_LIMIT = ReadLimit(rows=1000, queries=20, group_size=10_000)
+# Larger workflows are left to `manage.py jobs resume`. Each job and each dependency is a row.
+MAX_WORKFLOW_ROWS = 100_000
+CONFIRMATION_READ_LIMIT = ReadLimit(rows=MAX_WORKFLOW_ROWS, queries=2000)
+# Maximum number of lines in the confirmation page's table. The last line sums up the rest.
+MAX_TABLE_ROWS = 100
+
+
+class JobResumeAdmin(JobActionsAdmin):
+    """Adds the action and the buttons that resume workflows to JobAdmin."""
+
+    actions = (*JobActionsAdmin.actions[:2], "resume", *JobActionsAdmin.actions[2:])
+
+    def get_urls(self) -> list[URLPattern]:
+        protect = self.admin_site.admin_view
+        return [
+            path(
+                "<int:pk>/resume/",
+                protect(self._resume_job_view),
+                name="leasequeue_job_resume",
+            ),
+            path(
+                "group/resume/",
+                protect(self._resume_group_view),
+                name="leasequeue_group_resume",
+            ),
+            *super().get_urls(),
+        ]
+
+    # --- Buttons
+
+    def _get_action_buttons(
+        self, request: HttpRequest, job: AnnotatedJob
+    ) -> list[dict[str, Any]]:
+        buttons = super()._get_action_buttons(request, job)
+        if not self.has_retry_permission(request):
+            return buttons
+        rows = _get_job_table()
+        workflow = Workflow(rows, rows.filter(pk=job.pk), BUTTON_READ_LIMIT)
+        url = reverse(f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk])
+        if len(workflow.jobs) > 1:
+            if _has_jobs_to_retry(workflow):
+                buttons.insert(0, {"label": RESUME_ACTION.label, "url": url})
+        elif job.status == Status.FAILED and _has_state_to_keep(job):
+            buttons.insert(0, {"label": _("Continue"), "url": url})
+        return buttons
+
+    def get_group_resume_url(
+        self, request: HttpRequest, label: str, counts: Mapping[str, int]
+    ) -> str | None:
+        """Return the URL that resumes a group, or None if the group's page needs no button.
+
+        `counts` has the number of the group's jobs by status.
+        """
+        if not self.has_retry_permission(request):
+            return None
+        rows = _get_job_table()
+        workflow = Workflow(rows, rows.filter(group=label), BUTTON_READ_LIMIT)
+        has_unread_failures = workflow.is_truncated and (
+            counts.get(Status.FAILED) or counts.get(Status.CANCELLED)
+        )
+        if not (has_unread_failures or _has_jobs_to_retry(workflow)):
+            return None
+        url = reverse(f"{self.admin_site.name}:leasequeue_group_resume")
+        return f"{url}?{urlencode({'label': label})}"
+
+    def _get_extra_confirmation_context(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        ids: list[int],
+        job: Job | None,
+    ) -> dict[str, Any]:
+        """Warn if a retry would repeat steps or leave followers cancelled, and offer to resume."""
+        if job_action is not RETRY_ACTION:
+            return {}
+        limit = MAX_REPORTED_CANCELLED_JOBS
+        count = len(get_cancelled_dependent_ids(_get_job_table(), ids, limit))
+        with_steps = list_jobs_with_steps(_get_job_table(), ids)
+        failed = db.filter_by_ids(_get_job_table(), with_steps, status=Status.FAILED)
+        context: dict[str, Any] = {
+            "cancelled_followers": count
+            and display.format_count(count, count == limit),
+            "repeated": self._describe_repeated_steps(request, with_steps),
+        }
+        if outdated := find_outdated_jobs(_get_job_table(), ids):
+            context["outdated_warning"] = _(
+                "These jobs expired or were replaced by a newer job, but would run: %(jobs)s."
+            ) % {"jobs": format_job_ids(dict.fromkeys(outdated))}
+        if not (count or failed.exists()):
+            return context
+        if job is not None:
+            context["resume_url"] = reverse(
+                f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk]
+            )
+        elif "resume" in self.get_actions(request):
+            # Submit the same selection again, with the other action.
+            context["resume_fields"] = [("action", "resume")] + [
+                (name, value)
+                for name in ("select_across", ACTION_CHECKBOX_NAME)
+                for value in request.POST.getlist(name)
+            ]
+        return context
+
+    def _describe_repeated_steps(
+        self, request: HttpRequest, ids: list[int]
+    ) -> dict[str, Any] | None:
+        """Return the context of job/repeated_steps.html for these jobs, which have steps."""
+        if not ids:
+            return None
+        limit, names = MAX_ITEMS_IN_SUMMARY, []
+        # A step's name may contain the task's data.
+        if self.has_see_arguments_permission(request):
+            names = list_completed_step_names(_get_job_table(), ids[:limit], limit)
+        return {"jobs": _summarize_ids(ids), "names": names}
+
+    # --- Views
+
+    @admin.action(description=RESUME_ACTION.action_menu_label, permissions=["retry"])
+    def resume(
+        self, request: HttpRequest, queryset: QuerySet[Job]
+    ) -> HttpResponse | None:
+        """Confirm or resume the workflows of the jobs that were selected in the list."""
+        if "jobs" in request.POST:
+            self._resume_confirmed_jobs(request)
+            return None
+        selected, is_truncated, is_partial = self._fetch_selected_jobs(
+            request, queryset
+        )
+        return self._confirm_resume(
+            request,
+            db.filter_by_ids(_get_job_table(), selected),
+            back_url=request.get_full_path(),
+            truncated_count=MAX_JOBS_PER_ACTION if is_truncated else None,
+            is_partial=is_partial,
+            hidden_fields={
+                "action": "resume",
+                "select_across": "1",
+                ACTION_CHECKBOX_NAME: str(next(iter(selected), "")),
+            }.items(),
+            **describe_selected_causes(self, request, selected),
+        )
+
+    def _resume_job_view(self, request: HttpRequest, pk: int) -> HttpResponse:
+        """Confirm (GET) or resume (POST) the workflow of a job."""
+        job, site = self.get_object(request, str(pk)), self.admin_site.name
+        self._check_resume_permission(request, job)
+        if job is None:
+            self._show_result_messages(request, RESUME_ACTION, {"gone": {pk: None}})
+            return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
+        back_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
+        if request.method == "POST":
+            self._resume_confirmed_jobs(request)
+            return HttpResponseRedirect(back_url)
+        return self._confirm_resume(
+            request,
+            _get_job_table().filter(pk=pk),
+            back_url=back_url,
+            subtitle=job,
+            crumbs=self._get_breadcrumbs(job),
+        )
+
+    def _resume_group_view(self, request: HttpRequest) -> HttpResponse:
+        """Confirm (GET) or resume (POST) the workflows of the group given by `?label=`."""
+        self._check_resume_permission(request, None)
+        label = request.GET.get("label", "")
+        try:
+            check_storable_string("group", label, MAX_GROUP_LABEL_LENGTH)
+        except ValueError as error:
+            raise BadRequest("Invalid group label.") from error
+        group_url = reverse(f"{self.admin_site.name}:leasequeue_group")
+        back_url = f"{group_url}?{urlencode({'label': label})}"
+        if request.method == "POST":
+            self._resume_confirmed_jobs(request)
+            return HttpResponseRedirect(back_url)
+        title = _("Group “%(label)s”") % {"label": label}
+        return self._confirm_resume(
+            request,
+            _get_job_table().filter(group=label),
+            back_url=back_url,
+            subtitle=title,
+            crumbs=[*self._get_breadcrumbs(None), {"url": back_url, "label": title}],
+        )
+
+    def _check_resume_permission(self, request: HttpRequest, job: Job | None) -> None:
+        if not (
+            self.has_view_permission(request, job)
+            and self.has_retry_permission(request)
+        ):
+            raise PermissionDenied
+
+    # --- Confirming and resuming
+
+    def _confirm_resume(
+        self, request: HttpRequest, selected: QuerySet[Job], **extra_context: Any
+    ) -> TemplateResponse:
+        """Render the confirmation page, which lists the jobs that will be retried."""
+        workflow = Workflow(_get_job_table(), selected, CONFIRMATION_READ_LIMIT)
+        context = {
+            **self.get_page_context(request, RESUME_ACTION.title),
+            "crumbs": self._get_breadcrumbs(None),
+            "is_too_large": workflow.is_truncated,
+            **extra_context,
+        }
+        if len(workflow.jobs) == 1:
+            context["title"] = _("Continue job?")
+        if not workflow.is_truncated:
+            visible = self._get_visible_ids(request, workflow)
+            plan = workflow.plan(only=visible)
+            kinds = list(list_jobs_by_kind(workflow.rows, plan.to_retry).items())
+            warnings = get_resume_warnings(workflow.rows, plan.to_retry)
+            context |= {
+                "rows": [
+                    {
+                        "task": display.truncate_name(kind.task),
+                        "queue": display.truncate_name(kind.queue),
+                        "status": display.render_status_badge(kind.status),
+                        "jobs": _summarize_ids(ids),
+                    }
+                    for kind, ids in kinds[:MAX_TABLE_ROWS]
+                ],
+                "others": _summarize_ids(
+                    [pk for _kind, ids in kinds[MAX_TABLE_ROWS:] for pk in ids]
+                ),
+                "retry_count": len(plan.to_retry),
+                "repeated": self._describe_repeated_steps(
+                    request, list_jobs_with_steps(workflow.rows, plan.to_retry)
+                ),
+                "warnings": [
+                    (_(text), _summarize_ids(ids)) for text, ids in warnings.items()
+                ],
+                "waiting": _summarize_ids(plan.waiting),
+                "cannot_start": _summarize_ids(plan.cannot_start),
+                "left_cancelled": _summarize_ids(plan.left_cancelled & visible),
+                "confirmed_ids": ",".join(
+                    map(str, sorted(plan.to_retry | plan.waiting))
+                ),
+            }
+        return TemplateResponse(request, "admin/leasequeue/job/resume.html", context)
+
+    def _get_visible_ids(self, request: HttpRequest, workflow: Workflow) -> set[int]:
+        """Return the workflow's jobs that haven't succeeded and that get_queryset() includes."""
+        jobs = self.get_queryset(request).using(workflow.rows.db).order_by()
+        visible = set[int]()
+        for batch in sorted_id_batches(workflow.get_ids_without_success()):
+            visible.update(jobs.filter(pk__in=batch).values_list("pk", flat=True))
+        return visible
+
+    def _resume_confirmed_jobs(self, request: HttpRequest) -> None:
+        """Resume the jobs in the confirmation form, log the changes, and show the result."""
+        ids = parse_job_ids(request.POST.get("jobs", ""), MAX_WORKFLOW_ROWS)
+        # The form of an earlier release has neither field, and promises to start over.
+        keep_steps = "keep_steps" in request.POST and "start_over" not in request.POST
+        rows = _get_job_table()
+        try:
+            # The confirmed jobs lead to all the others that matter, without stopping at
+            # each stage.
+            workflow = Workflow(rows, db.filter_by_ids(rows, ids))
+            visible = self._get_visible_ids(request, workflow)
+            plan = workflow.plan(only=visible.intersection(ids))
+            with dispatched_by(get_admin_user_label(request)):
+                result = resume(workflow, plan, keep_steps)
+        except DatabaseError:
+            if connections[rows.db].in_atomic_block:
+                raise
+            logger.exception("Not all jobs could be changed (resume).")
+            refused = {"refused": dict.fromkeys(ids)}
+            self._show_result_messages(request, RESUME_ACTION, refused)
+            return
+        result.left_cancelled.intersection_update(visible)
+        result.gone.update(set(ids) - workflow.selected_ids)
+        for batch in sorted_id_batches(result.retried):
+            changed = list(rows.filter(pk__in=batch).order_by().only("task"))
+            self._log_changed_jobs(request, RESUME_ACTION, "retried", changed)
+        self._show_result_messages(request, RESUME_ACTION, get_ids_by_outcome(result))
+        if not any(result):
+            text = _("There is nothing to resume.")
+            self.message_user(request, text, messages.WARNING)
+
+
+def _get_job_table() -> QuerySet[Job]:
+    return Job.objects.using(router.db_for_write(Job))
+
+
+def _has_jobs_to_retry(workflow: Workflow) -> bool:
+    """Return whether the part of a workflow that was read has jobs to resume."""
+    if workflow.is_truncated:
+        return bool(workflow.get_resumable_ids())
+    return bool(workflow.plan().to_retry)
+
+
+def _has_state_to_keep(job: AnnotatedJob) -> bool:
+    """Return whether the job has steps, or its task may have used the idempotency key."""
+    task = registry.find(job.task)
+    if task is not None and task.takes_context:
+        return True
+    return bool(get_current_round_steps(job) or get_current_long_steps(job))
+
+
+def _summarize_ids(ids: Collection[int]) -> dict[str, Any] | None:
+    """Return the template context of job/id_links.html, or None if there are no ids."""
+    if not ids:
+        return None
+    return {
+        "count": len(ids),
+        "first": [str(pk) for pk in sorted(ids)[:MAX_ITEMS_IN_SUMMARY]],
+        "more": max(0, len(ids) - MAX_ITEMS_IN_SUMMARY),
+    }

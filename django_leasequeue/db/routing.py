@@ -1,0 +1,88 @@
+"""Ask the project's database routers which database holds a queue.
+
+A router opts in with a `db_for_queue(queue)` method. A hint for `db_for_write()` would
+not do, because the answer of a router that ignores the hint can't be told from a
+decision about the queue, and must stay overridable with `using()` and `--database`.
+"""
+
+from collections.abc import Iterable
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections, router
+
+from django_leasequeue.private_api.framework import get_routers
+from django_leasequeue.private_api.transactions import is_test_case_atomic_block
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+
+
+def has_queue_router() -> bool:
+    """Return whether any router assigns queues to databases."""
+    return any(hasattr(each, "db_for_queue") for each in get_routers())
+
+
+def get_queue_database(queue: str) -> str:
+    """Return the alias of the database that holds a queue.
+
+    If no router names a database, the queue is in the usual database for jobs.
+    """
+    for each in get_routers():
+        if hasattr(each, "db_for_queue") and (alias := each.db_for_queue(queue)):
+            if alias not in connections:
+                raise ImproperlyConfigured(
+                    f"{type(each).__name__}.db_for_queue({queue!r}) returned {alias!r}, "
+                    "which is not in DATABASES."
+                )
+            return str(alias)
+    return router.db_for_write(apps.get_model("leasequeue", "Job"))
+
+
+def get_common_database(queues: Iterable[str], advice: str) -> str | None:
+    """Return the alias of the database that holds all these queues, or None without a queue router.
+
+    Raise ValueError, ending with `advice`, if they are in different databases.
+    """
+    if not has_queue_router():
+        return None
+    queue_by_alias = {get_queue_database(queue): queue for queue in sorted(set(queues))}
+    if len(queue_by_alias) > 1:
+        places = ", ".join(
+            f"{queue!r} is in {alias!r}" for alias, queue in queue_by_alias.items()
+        )
+        raise ValueError(f"The queues are in different databases: {places}. {advice}")
+    return next(iter(queue_by_alias), None)
+
+
+def check_queue_database(queues: Iterable[str], using: str) -> None:
+    """Raise ValueError if the routers keep any of these queues in a database other than `using`.
+
+    Dedup ids, limits and pauses hold only within one database, so a queue must not be
+    split.
+    """
+    for queue in set(queues) if has_queue_router() else ():
+        if (alias := get_queue_database(queue)) != using:
+            raise ValueError(
+                f"DATABASE_ROUTERS keeps the queue {queue!r} in the database {alias!r}, not "
+                f"in {using!r}. Use that database, or another queue."
+            )
+
+
+def warn_if_routed_out_of_transaction(using: str) -> None:
+    """Warn if the routers chose a database that the caller's transaction doesn't cover."""
+    if (
+        using != DEFAULT_DB_ALIAS
+        and is_atomic(DEFAULT_DB_ALIAS)
+        and not is_atomic(using)
+    ):
+        warn_at_caller(
+            f"The job is stored in the database {using!r}, outside your transaction, so it "
+            "can start before your commit and survives a rollback. Dispatch in "
+            "transaction.on_commit(). To dispatch at once, name the database, as in "
+            f"task.using(database={using!r}) or the OPTIONS of a TASKS backend."
+        )
+
+
+def is_atomic(alias: str) -> bool:
+    """Return whether the caller is in an atomic block, other than that of a TestCase."""
+    connection = connections[alias]
+    return connection.in_atomic_block and not is_test_case_atomic_block(connection, -1)

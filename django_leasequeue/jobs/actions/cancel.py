@@ -1,0 +1,180 @@
+"""Cancel jobs.
+
+A pending job is cancelled immediately. A running job gets a cancel request, and ends
+when its run stops.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import UUID
+
+from django.db import Error, connections
+from django.db.models import F, Q, QuerySet
+from django.db.models.functions import Coalesce
+
+from django_leasequeue import db
+from django_leasequeue.concurrency import slots
+from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.rows import deferred_writes
+from django_leasequeue.jobs.rows.batching import (
+    RETRY_SECONDS,
+    apply_in_batches,
+    sorted_id_batches,
+)
+from django_leasequeue.jobs.rows.columns import JobColumns
+from django_leasequeue.jobs.rows.events import (
+    CANCEL_REQUESTED,
+    CANCELLED,
+    build_user_event_update,
+)
+from django_leasequeue.jobs.rows.row_updates import (
+    CLEAR_RERUN_REQUEST,
+    build_cancelled_columns,
+)
+from django_leasequeue.states import Status
+from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
+
+class CancelResult(NamedTuple):
+    """The result of cancel(), as sets of job ids.
+
+    - `cancelled`: the jobs were pending and are now cancelled.
+    - `requested`: the jobs are running. Each is cancelled as soon as its task checks
+      for the request, or its run ends without success.
+    - `busy`: another transaction has locked the row; try again.
+    - `unchanged`: the jobs had already finished.
+    - `gone`: the rows no longer exist.
+    """
+
+    cancelled: set[int]
+    requested: set[int]
+    busy: set[int]
+    unchanged: set[int]
+    gone: set[int]
+
+
+def cancel(selection: JobSelection) -> CancelResult:
+    """Cancel the selected jobs and return a CancelResult.
+
+    A running job is only asked to stop. If the caller is in a transaction, that request
+    is written after the commit. Writing it earlier would keep the job's row locked, and
+    block its worker, until the transaction ends.
+    """
+    rows = selection.rows
+    result = CancelResult(set(), set(), set(), set(), set())
+    apply_in_batches(result, partial(_cancel_batch, selection), rows, selection.ids)
+    for batch in sorted_id_batches(result.requested):
+        try:
+            deferred_writes.defer_until_commit(
+                rows, partial(_request_cancel, rows), batch
+            )
+        except Error as error:
+            if not db.is_lock_timeout(error, connections[rows.db]):
+                raise
+            result.requested.difference_update(batch)
+            result.busy.update(batch)
+    return result
+
+
+def _cancel_batch(
+    selection: JobSelection, rows: QuerySet[Job], ids: list[int]
+) -> CancelResult:
+    """Cancel the pending jobs among `ids`, and classify the other jobs by status."""
+    with db.write_transaction(rows):
+        pending = db.filter_by_ids(rows, ids, status=Status.PENDING).order_by("pk")
+        locked = selection.lock(
+            pending.values_list("pk", "concurrency_key", DATABASE_NOW)
+        )
+        cancelled_ids = {pk for pk, *_ in locked}
+        if cancelled_ids:
+            now = locked[0][-1]
+            db.filter_by_ids(rows, cancelled_ids, status=Status.PENDING).update(
+                **_build_cancel_columns(now)
+            )
+    # Other jobs with the same concurrency key may be blocked behind the cancelled ones,
+    # so wake them.
+    keys = Counter(key for _, key, _ in locked if key is not None)
+    slots.wake_waiting_jobs_on_commit(rows, keys)
+    other_statuses = dict(
+        rows.filter(pk__in=set(ids) - cancelled_ids).values_list("pk", "status")
+    )
+    ended = {
+        pk for pk, status in other_statuses.items() if status not in UNFINISHED_STATUSES
+    }
+    running = {pk for pk, status in other_statuses.items() if status == Status.RUNNING}
+    running -= selection.find_ids_no_longer_matching(running)
+    busy = other_statuses.keys() - running - ended
+    return CancelResult(
+        cancelled_ids,
+        running,
+        busy,
+        ended,
+        set(ids) - cancelled_ids - other_statuses.keys(),
+    )
+
+
+def _request_cancel(rows: QuerySet[Job], ids: set[int]) -> None:
+    """Ask the running jobs in `ids` to stop, and cancel any that have become pending again."""
+    db.retry_transient(
+        rows.db, RETRY_SECONDS, _write_cancel_requests, rows, sorted(ids)
+    )
+
+
+def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> None:
+    # Wait for locked rows instead of skipping them. A worker may be requeuing or
+    # claiming one of these jobs right now, and that job would otherwise miss its
+    # cancellation.
+    unfinished = Q(status__in=UNFINISHED_STATUSES)
+    statuses = rows.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
+    keys: Counter[str] = Counter()
+    with (
+        db.write_transaction(rows),
+        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
+    ):
+        locked = db.lock_rows_still_matching(statuses, ids, unfinished)
+        pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
+        running = [pk for pk, status, *_ in locked if status == Status.RUNNING]
+        now: Any = locked[0][-1] if locked else None
+        if pending:
+            changes = _build_cancel_columns(now)
+            db.filter_by_ids(rows, pending, status=Status.PENDING).update(**changes)
+            keys.update(key for pk, _, key, _ in locked if pk in pending and key)
+        if running:
+            changes = _build_cancel_request_columns(now)
+            db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
+    slots.wake_waiting_jobs_on_commit(rows, keys)
+
+
+def _build_cancel_columns(now: datetime) -> JobColumns:
+    return {**build_cancelled_columns(), **build_user_event_update(CANCELLED, now)}
+
+
+def _build_cancel_request_columns(now: datetime) -> JobColumns:
+    requested_at = Coalesce(
+        F("cancel_requested_at"), db.DatabaseNow(), output_field=UTCDateTimeField()
+    )
+    return {
+        "cancel_requested_at": requested_at,
+        **CLEAR_RERUN_REQUEST,
+        **build_user_event_update(CANCEL_REQUESTED, now),
+    }
+
+
+def get_cancel_requests(
+    rows: QuerySet[Job], tokens: list[UUID]
+) -> dict[UUID, set[int]]:
+    """Return the ids of running jobs that have a cancel request, grouped by claim token."""
+    jobs = db.filter_by_tokens(rows, tokens).filter(cancel_requested_at__isnull=False)
+    ids_by_token: dict[UUID, set[int]] = defaultdict(set)
+    for token, pk in jobs.order_by().values_list("processing_token", "pk"):
+        if token is not None:
+            ids_by_token[token].add(pk)
+    return ids_by_token

@@ -1,0 +1,700 @@
+"""Change the priority, queue, due time, maximum attempts, arguments or limits of pending jobs.
+
+All new values are validated first, by the same rules as when a job is dispatched.
+Changing a job's arguments has the same effects as dispatching it again with
+`Dedup(replace=True)`.
+
+Rows that another transaction has locked are skipped. A change therefore never waits for
+a worker that is claiming jobs, and a worker never waits for a change.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
+
+from django.db import Error, IntegrityError, connections
+from django.db.models import QuerySet
+from django.db.models.functions import Least
+
+from django_leasequeue import db
+from django_leasequeue.clock import Duration
+from django_leasequeue.concurrency import (
+    Limit,
+    get_job_limits,
+    limits_to_column_values,
+    slots,
+)
+from django_leasequeue.db import routing
+from django_leasequeue.dedup import Dedup
+from django_leasequeue.exceptions import LeaseQueueError
+from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.jobs.actions.current_limits import (
+    get_declared_limits,
+    replace_queue_limits,
+    update_limits,
+)
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.dispatch import dedup_takeover
+from django_leasequeue.jobs.dispatch.dedup_takeover import (
+    DedupAcquireResult,
+    DedupAcquireStatus,
+)
+from django_leasequeue.jobs.rows import events, row_updates
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.shares.due_times import DUE_AT, get_due_time
+from django_leasequeue.states import Blocked, Status
+from django_leasequeue.steps.lookups import find_jobs_with_steps
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import (
+    JobSpec,
+    PreparedJob,
+    clean_start_time,
+    get_sqlite_timeout_error,
+    prepare_job,
+)
+from django_leasequeue.tasks.options import check_priority
+from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
+from django_leasequeue.utils import typed_json
+from django_leasequeue.utils.caller_warnings import describe_jobs, warn_at_caller
+from django_leasequeue.utils.validation import check_integer, check_queue_name
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
+_ARGUMENT_COLUMNS = ("args", "kwargs")
+# Columns whose previous values are recorded in the job's "changed" event.
+_COLUMNS_RECORDED_IN_EVENT = (
+    "queue",
+    "priority",
+    "run_at",
+    "max_attempts",
+    *_ARGUMENT_COLUMNS,
+)
+# Maximum length of the previous arguments, as JSON, in a "changed" event. Longer
+# arguments are recorded as "…".
+MAX_RECORDED_ARGUMENTS_LENGTH = 500
+
+
+class _PendingJobRow(NamedTuple):
+    """The columns of a pending job that change() reads.
+
+    `args` and `kwargs` are read only if new arguments or limits were requested.
+    """
+
+    pk: int
+    task: str
+    queue: str
+    priority: int
+    run_at: datetime
+    max_attempts: int
+    dedup_id: str | None
+    concurrency_key: str | None
+    concurrency_limit: int | None
+    blocked: int
+    claims: int
+    released_dedup_id: str | None
+    dedup_hold: str
+    dedup_ttl: timedelta | None
+    dedup_until: datetime | None
+    limits: Any
+    expires_at: datetime | None
+    share: str | None
+    share_weight: int | None
+    turn_at: datetime | None
+    run_at_before_turn: datetime | None
+    # The database's time when the row was read.
+    now: datetime
+    args: Any
+    kwargs: Any
+
+
+class ChangeResult(NamedTuple):
+    """The result of change(): the ids of the selected jobs, grouped by what happened to them.
+
+    - `changed`: the jobs have the new values.
+    - `unchanged`: the jobs already had these values.
+    - `conflicts`: the change would make each job a duplicate of another job (same queue
+      and dedup id), so it wasn't made. Maps the job's id to the other job's id, or to
+      None if the caller's transaction can't see the other job.
+    - `not_waiting`: the jobs are running or have finished.
+    - `busy`: another transaction has locked the row or is assigning the dedup id; try
+      again.
+    - `gone`: the rows no longer exist.
+    """
+
+    changed: set[int]
+    unchanged: set[int]
+    conflicts: dict[int, int | None]
+    not_waiting: set[int]
+    busy: set[int]
+    gone: set[int]
+
+
+class ChangeKeywords(TypedDict, total=False):
+    """The keyword arguments of Job.objects.change()."""
+
+    priority: int | None
+    queue: str | None
+    delay: Duration | None
+    run_at: datetime | None
+    args: Sequence[Any] | None
+    kwargs: Mapping[str, Any] | None
+    max_attempts: int | None
+    limits: Literal["update", "reset"] | None
+
+
+class ChangeRequest:
+    """The new values requested for pending jobs.
+
+    The values are validated like those of a dispatch, and raise the same exceptions.
+    """
+
+    def __init__(
+        self,
+        *,
+        priority: int | None = None,
+        queue: str | None = None,
+        delay: Duration | None = None,
+        run_at: datetime | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        max_attempts: int | None = None,
+        limits: Literal["update", "reset"] | None = None,
+    ) -> None:
+        if limits not in (None, "update", "reset"):
+            raise ValueError(f"limits must be 'update' or 'reset', not {limits!r}.")
+        self.limits = limits
+        # The new column values that are the same for every job.
+        self._shared_column_values: dict[str, Any] = {}
+        if priority is not None:
+            self._shared_column_values["priority"] = check_priority(priority)
+        if queue is not None:
+            self._shared_column_values["queue"] = check_queue_name(queue)
+        if max_attempts is not None:
+            check_integer("max_attempts", max_attempts)
+            self._shared_column_values["max_attempts"] = max_attempts
+        wait, at = clean_start_time(delay, run_at)
+        if at is not None:
+            self._shared_column_values["run_at"] = at
+        self._new_delay: timedelta | None = None if delay is None else wait
+        # Whether a due time beyond a job's expiry is an error. change() decides that.
+        self.must_start_in_time = False
+        self.changes_arguments = not (args is None and kwargs is None)
+        self._args, self._kwargs = args, kwargs
+        # Caches the job that a dispatch with the new arguments would store, keyed by task name.
+        self._prepared_job_by_task: dict[str, PreparedJob] = {}
+        if not (
+            self._shared_column_values
+            or self.changes_arguments
+            or limits
+            or delay is not None
+        ):
+            raise TypeError(
+                "Specify at least one value to change: "
+                f"{', '.join(ChangeKeywords.__annotations__)}."
+            )
+
+    def validate_against_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
+        """Validate the new arguments and queue against the task of each pending job in `ids`."""
+        if "queue" in self._shared_column_values:
+            routing.check_queue_database([self._shared_column_values["queue"]], rows.db)
+        # Moving a job to another queue can change its timeout, because queues can set a
+        # default timeout. Only SQLite restricts timeouts, so skip this check on other
+        # databases.
+        queue = (
+            None if db.has_row_locks(rows) else self._shared_column_values.get("queue")
+        )
+        for batch in sorted_id_batches(ids) if self.changes_arguments or queue else ():
+            pending = db.filter_by_ids(rows, batch, status=Status.PENDING).order_by()
+            for task, timeout in pending.values_list("task", "timeout").distinct():
+                if self.changes_arguments:
+                    self._prepare_job(task)
+                if queue:
+                    _check_queue_change_on_sqlite(task, queue, timeout)
+
+    def get_lost_arguments_warning(
+        self, rows: QuerySet[Job], ids: Iterable[int]
+    ) -> str:
+        """Return a warning if omitting `args` or `kwargs` drops a job's values, or ""."""
+        if (self._args is None) == (self._kwargs is None):
+            return ""
+        omitted = "args" if self._args is None else "kwargs"
+        for batch in sorted_id_batches(ids):
+            jobs = db.filter_by_ids(rows, batch, status=Status.PENDING).order_by()
+            for pk, task, old in jobs.values_list("pk", "task", omitted):
+                new = _get_argument_names(task, self._args or self._kwargs)
+                if _get_argument_names(task, old) - new:
+                    return (
+                        f"Job {pk} loses its {omitted}, because args and kwargs are "
+                        "replaced together. Pass both, even if one is empty."
+                    )
+        return ""
+
+    def find_jobs_due_after_expiry(
+        self, rows: QuerySet[Job], ids: Iterable[int]
+    ) -> list[int]:
+        """Return the ids of the pending jobs that would expire by their new due time."""
+        due = (
+            db.DatabaseNow(self._new_delay)
+            if self._new_delay
+            else self._shared_column_values.get("run_at")
+        )
+        found: list[int] = []
+        for batch in sorted_id_batches(ids) if due is not None else ():
+            jobs = db.filter_by_ids(rows, batch, status=Status.PENDING).filter(
+                started_at=None, expires_at__gt=db.DatabaseNow(), expires_at__lte=due
+            )
+            found += jobs.order_by().values_list("pk", flat=True)
+        return found
+
+    def validate_due_times(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
+        """Raise ValueError if a pending job in `ids` would expire by its new due time."""
+        if expiring := self.find_jobs_due_after_expiry(rows, ids):
+            raise ValueError(
+                f"Job {min(expiring)} could never start: it would expire before it is due. "
+                "Choose an earlier time, or cancel the job and dispatch a new one."
+            )
+
+    def get_changed_columns(self, job: _PendingJobRow) -> dict[str, Any]:
+        """Return the new values of the columns that differ from the job's current values."""
+        new = dict(self._shared_column_values)
+        if self._new_delay is not None:
+            due = job.now + self._new_delay
+            # With a zero delay, a job that is already due keeps its position in the queue.
+            new["run_at"] = due if self._new_delay else min(due, job.run_at)
+        if new.get("run_at") == get_due_time(job):
+            new["run_at"] = job.run_at
+        limits = get_job_limits(job)
+        if self.changes_arguments:
+            new |= self._build_argument_columns(job)
+            limits = self._recompute_limits(job)
+        if self.limits:
+            arguments = (
+                new.get(name, getattr(job, name)) for name in _ARGUMENT_COLUMNS
+            )
+            declared = get_declared_limits(job.task, *arguments)
+            is_reset = self.limits == "reset" and declared is not None
+            limits = update_limits(
+                [] if is_reset else limits, declared or [], job.queue
+            )
+        if "queue" in new:
+            limits = replace_queue_limits(limits, job.queue, new["queue"])
+        if limits != get_job_limits(job):
+            new |= limits_to_column_values(limits)
+        # Compare by repr(), because True == 1 although they are different arguments.
+        changed = {
+            name: value
+            for name, value in new.items()
+            if repr(value) != repr(getattr(job, name))
+        }
+        # New arguments end a sleep, so a request to keep the due time must be passed on.
+        has_new_arguments = changed.keys() & _ARGUMENT_COLUMNS
+        if job.claims and has_new_arguments and new.get("run_at", job.now) > job.now:
+            changed["run_at"] = new["run_at"]
+        return changed
+
+    def _build_argument_columns(self, job: _PendingJobRow) -> dict[str, Any]:
+        """Return the columns for the new arguments, and the matching dedup id and share.
+
+        A dedup id or share that the task derives from its arguments is recomputed. One that
+        was passed explicitly to the dispatch is kept.
+        """
+        prepared = self._prepare_job(job.task)
+        new = {name: prepared.values[name] for name in _ARGUMENT_COLUMNS}
+        try:
+            before = prepare_job(JobSpec(job.task, job.args, job.kwargs), warn=False)
+        except Exception:
+            # The old dedup id can't be recomputed: the task's code has changed since
+            # the dispatch, or its dedup function raised an exception.
+            return new
+        old_share, new_share = before.values.get("share"), prepared.values.get("share")
+        if old_share == job.share and new_share != old_share:
+            new |= {"share": new_share, "share_weight": prepared.values["share_weight"]}
+        old_id, new_id = (
+            version.dedup and version.dedup.id for version in (before, prepared)
+        )
+        if old_id == (job.dedup_id or job.released_dedup_id) and new_id != old_id:
+            new |= _build_dedup_columns(prepared.dedup, job.now)
+        return new
+
+    def _recompute_limits(self, job: _PendingJobRow) -> list[Limit]:
+        """Return the job's limits, with the task's limits recomputed for the new arguments."""
+        task, new_values = (
+            registry.resolve(job.task),
+            self._prepare_job(job.task).values,
+        )
+        try:
+            before = task.get_limits_for_args(
+                *rebuild_arguments(task, job.args, job.kwargs)
+            )
+        # The task's code has changed since the job was dispatched.
+        except (TypeError, ValueError):
+            return get_job_limits(job)
+        after = task.get_limits_for_args(
+            *rebuild_arguments(task, new_values["args"], new_values["kwargs"])
+        )
+        # Map the key of each old limit to the limits that replace it. There can be
+        # several, because two limits can have the same key with the old arguments but
+        # different keys with the new ones.
+        replacements = defaultdict(list)
+        for old, new in zip(before, after, strict=True):
+            replacements[old.waiting_line_id].append(new)
+        # Replace a limit only if the new arguments change its key. Otherwise keep the
+        # limit stored on the job, because it may have been set for this job alone when
+        # it was dispatched.
+        return [
+            old if new.waiting_line_id == old.waiting_line_id else new
+            for old in get_job_limits(job)
+            for new in replacements.get(old.waiting_line_id, [old])
+        ]
+
+    def _prepare_job(self, task: str) -> PreparedJob:
+        """Return the job that dispatching `task` with the new arguments would store."""
+        if task not in self._prepared_job_by_task:
+            self._prepared_job_by_task[task] = prepare_job(
+                JobSpec(task, () if self._args is None else self._args, self._kwargs)
+            )
+        return self._prepared_job_by_task[task]
+
+
+def _get_argument_names(task: str, values: object) -> set[str | int]:
+    """Return the parameters that args or kwargs fill, with positions for those in *args."""
+    if isinstance(values, Sequence):
+        names = registry.resolve(task).positional_parameter_names
+        return {*names[: len(values)], *range(len(names), len(values))}
+    return set(values) if isinstance(values, Mapping) else set()
+
+
+def _check_queue_change_on_sqlite(name: str, queue: str, timeout: float | None) -> None:
+    """Raise ValueError if moving the job would give it a timeout that is unsafe on SQLite.
+
+    On SQLite, an atomic task must time out before its lease ends.
+    """
+    task = registry.find(name)
+    if (
+        task
+        and task.atomic
+        and (problem := get_sqlite_timeout_error(task, queue, timeout))
+    ):
+        raise ValueError(problem)
+
+
+def _build_dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
+    """Return the dedup columns that a dispatch at `now` would store for this Dedup."""
+    window = None if dedup is None else dedup.window
+    return {
+        "dedup_id": dedup and dedup.id,
+        "released_dedup_id": None,
+        "dedup_hold": "" if dedup is None else dedup.hold,
+        "dedup_ttl": window,
+        "dedup_until": None if window is None else now + window,
+    }
+
+
+def get_change_error(
+    rows: QuerySet[Job], ids: Iterable[int], let_expire: bool, **values: Any
+) -> str | None:
+    """Return the error message that change() would raise, or None if the change is valid.
+
+    Forms and management commands use this to validate their input.
+    """
+    try:
+        request, ids = ChangeRequest(**values), list(ids)
+        request.validate_against_tasks(rows, ids)
+        if not let_expire:
+            request.validate_due_times(rows, ids)
+    except (TypeError, ValueError, LeaseQueueError) as error:
+        return safe_str(error)
+    except Error:
+        raise
+    except Exception as error:  # A task's dedup function may raise any exception.
+        return f"{type(error).__name__}: {safe_str(error)}"
+    return None
+
+
+def change(
+    selection: JobSelection, request: ChangeRequest, let_expire: bool | None = None
+) -> ChangeResult:
+    """Change the selected pending jobs and return a ChangeResult."""
+    rows, ids = selection.rows, selection.ids
+    request.validate_against_tasks(rows, ids)
+    if message := request.get_lost_arguments_warning(rows, ids):
+        warn_at_caller(message)
+    is_single_job = len(ids) == 1 and selection.get_named_ids() == set(ids)
+    request.must_start_in_time = is_single_job if let_expire is None else not let_expire
+    if request.must_start_in_time:
+        request.validate_due_times(rows, selection.ids_with_expiry)
+    elif not let_expire and (
+        expiring := request.find_jobs_due_after_expiry(rows, selection.ids_with_expiry)
+    ):
+        warn_at_caller(
+            f"change() makes {describe_jobs(expiring)} expire before the new due time. "
+            "Filter by expires_at=None to leave such jobs out, or pass let_expire=True."
+        )
+    result = ChangeResult(set(), set(), {}, set(), set(), set())
+    for batch in sorted_id_batches(ids):
+        part = _change_batch(selection, request, batch)
+        result.changed.update(part.changed)
+        result.unchanged.update(part.unchanged)
+        _classify_skipped_jobs(rows, set(batch).difference(*part), result)
+        # Change the jobs that need a new dedup id one per transaction, because each may
+        # have to wait for another transaction that is using that id.
+        for pk in sorted(part.ids_needing_new_dedup_id):
+            match dedup_takeover.retry_on_dedup_race(
+                rows, _change_with_new_dedup_id, selection, request, pk
+            ):
+                case DedupAcquireStatus.ACQUIRED, _:
+                    result.changed.add(pk)
+                case DedupAcquireStatus.HELD_BY_OTHER_JOB, holder:
+                    result.conflicts[pk] = holder
+                case DedupAcquireStatus.ROW_LOCKED, _:
+                    result.busy.add(pk)
+                case _:
+                    _classify_skipped_jobs(rows, {pk}, result)
+    return result
+
+
+class _BatchChangeResult(NamedTuple):
+    """The ids of the jobs in one batch, grouped by whether they were changed.
+
+    Jobs in `ids_needing_new_dedup_id` must first acquire a new dedup id, and are changed later.
+    """
+
+    changed: set[int]
+    unchanged: set[int]
+    ids_needing_new_dedup_id: set[int]
+
+
+def _change_batch(
+    selection: JobSelection, request: ChangeRequest, ids: list[int]
+) -> _BatchChangeResult:
+    """Change a batch of jobs in one transaction.
+
+    The transaction fails if a job needs a new dedup id that is already in use or
+    locked. The batch is then tried once more, leaving out the jobs that need a new
+    dedup id.
+    """
+    rows = selection.rows
+    connection = connections[rows.db]
+    for postpone_dedup in (False, True):
+        try:
+            return db.retry_transient(
+                rows.db,
+                RETRY_SECONDS,
+                _change_unlocked_jobs,
+                selection,
+                request,
+                ids,
+                postpone_dedup,
+            )
+        except Error as error:
+            is_taken = isinstance(error, IntegrityError) and db.is_unique_violation(
+                error, rows.model, "queue", "dedup_id"
+            )
+            if not is_taken and not db.is_lock_timeout(error, connection):
+                raise
+    # The second try failed too, although it needed no new dedup ids. That can happen on
+    # InnoDB, which also locks the gaps between index entries. Return an empty result,
+    # so that the caller reports the jobs as busy.
+    return _BatchChangeResult(set(), set(), set())
+
+
+def _change_unlocked_jobs(
+    selection: JobSelection,
+    request: ChangeRequest,
+    ids: list[int],
+    postpone_dedup: bool,
+) -> _BatchChangeResult:
+    """Change the pending jobs in `ids` that aren't locked.
+
+    With `postpone_dedup`, skip the jobs that need a new dedup id and return them as
+    `ids_needing_new_dedup_id`.
+    """
+    rows, postponed = selection.rows, set[int]()
+    with (
+        db.write_transaction(rows),
+        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
+    ):
+        updates = [
+            (job, request.get_changed_columns(job))
+            for job in _lock_pending_jobs(selection, request, ids)
+        ]
+        if postpone_dedup:
+            postponed = {
+                job.pk
+                for job, new in updates
+                if _get_dedup_key_to_acquire(job, new) is not None
+            }
+        changed = {job.pk for job, new in updates if new} - postponed
+        _write_changes(rows, [update for update in updates if update[0].pk in changed])
+    return _BatchChangeResult(
+        changed, {job.pk for job, _ in updates} - changed - postponed, postponed
+    )
+
+
+def _change_with_new_dedup_id(
+    rows: QuerySet[Job], selection: JobSelection, request: ChangeRequest, pk: int
+) -> DedupAcquireResult:
+    """Change one job that needs a new dedup id, or return the job that holds that id."""
+    updates = [
+        (job, request.get_changed_columns(job))
+        for job in _lock_pending_jobs(selection, request, [pk])
+    ]
+    if not updates:
+        return DedupAcquireStatus.JOB_UNAVAILABLE, None
+    [(job, new)] = updates
+    needed = _get_dedup_key_to_acquire(job, new)
+    if needed is not None:
+        fate, holder = dedup_takeover.acquire_dedup_id(rows, *needed)
+        if fate is not DedupAcquireStatus.ACQUIRED:
+            return fate, holder
+    if new:  # `new` is empty if a concurrent caller has just made the same change.
+        _write_changes(rows, updates)
+    return DedupAcquireStatus.ACQUIRED, None
+
+
+def _lock_pending_jobs(
+    selection: JobSelection, request: ChangeRequest, ids: list[int]
+) -> list[_PendingJobRow]:
+    """Lock and return the pending jobs in `ids`, skipping rows that are already locked."""
+    omitted = () if request.changes_arguments or request.limits else _ARGUMENT_COLUMNS
+    columns = [name for name in _PendingJobRow._fields if name not in omitted]
+    pending = db.filter_by_ids(selection.rows, ids, status=Status.PENDING).order_by(
+        "pk"
+    )
+    jobs: list[_PendingJobRow] = selection.lock(
+        pending.annotate(now=DATABASE_NOW).values_list(*columns, named=True)
+    )
+    if request.must_start_in_time:
+        # A duplicate dispatch may have replaced an expiry since the first validation.
+        expiring = [job.pk for job in jobs if job.expires_at]
+        request.validate_due_times(selection.rows, expiring)
+    return jobs
+
+
+def _get_dedup_key_to_acquire(
+    job: _PendingJobRow, new: dict[str, Any]
+) -> tuple[str, str] | None:
+    """Return the (queue, dedup id) that the job must acquire for this change, or None."""
+    queue, dedup_id = new.get("queue", job.queue), new.get("dedup_id", job.dedup_id)
+    is_new = (queue, dedup_id) != (job.queue, job.dedup_id)
+    return (queue, dedup_id) if is_new and dedup_id is not None else None
+
+
+def _write_changes(
+    rows: QuerySet[Job], updates: list[tuple[_PendingJobRow, dict[str, Any]]]
+) -> None:
+    """Write the new columns of jobs that the transaction has locked."""
+    claimed = [
+        job.pk
+        for job, new in updates
+        if job.claims and set(new) & set(_ARGUMENT_COLUMNS)
+    ]
+    with_steps = find_jobs_with_steps(rows, claimed)
+    # Jobs with the same new values share one UPDATE. Usually that is all of them.
+    groups = defaultdict(list)
+    for job, new in updates:
+        # New arguments are identical for all jobs, so the grouping key needn't include
+        # their values.
+        group_key = [
+            (name, name in _ARGUMENT_COLUMNS or repr(value))
+            for name, value in new.items()
+        ]
+        groups[(*group_key, with_steps.get(job.pk), job.limits is None)].append(
+            (job, new)
+        )
+    for group in groups.values():
+        job, new = group[0]
+        columns = dict(new)
+        if job.pk in with_steps:
+            # The job's saved step results were computed from the old arguments. Restart
+            # it with fresh attempts, so that they aren't reused.
+            columns |= row_updates.build_attempt_reset_columns()
+            if with_steps[job.pk]:
+                # The job's due time was that of a sleep or wait, which is discarded too.
+                columns.setdefault("run_at", Least(DUE_AT, DATABASE_NOW))
+        if {"queue", "priority", "share"} & new.keys():
+            # A turn belongs to the old lane and share.
+            columns.setdefault("run_at", DUE_AT)
+        if _change_unblocks_job(job, new):
+            columns["blocked"] = row_updates.unblock_from_limits_expression(
+                new.get("limits", job.limits)
+            )
+        details_by_id = {
+            member.pk: {"was": _get_previous_column_values(member, member_columns)}
+            for member, member_columns in group
+        }
+        columns |= events.build_user_event_update_per_job(
+            events.CHANGED, job.now, details_by_id
+        )
+        db.filter_by_ids(rows, details_by_id, status=Status.PENDING).update(**columns)
+    # Other jobs with the same concurrency key may be blocked behind the changed ones,
+    # so wake them.
+    keys = Counter(
+        job.concurrency_key
+        for job, new in updates
+        if job.concurrency_key is not None
+        and job.blocked == Blocked.NO
+        and ("queue" in new or _change_unblocks_job(job, new))
+    )
+    slots.wake_waiting_jobs_on_commit(rows, keys)
+    if any("queue" in new for _, new in updates):
+        # Wake the new queue's workers. The database trigger doesn't notify them about a
+        # job that was already due.
+        db.notify_workers(rows.db, rows.model._meta.db_table)
+
+
+def _change_unblocks_job(job: _PendingJobRow, new: dict[str, Any]) -> bool:
+    """Return whether this change must end the job's wait for a concurrency or rate limit.
+
+    The wait no longer applies if the job gets different limits or a later due time, or
+    moves to another position among the waiting jobs.
+    """
+    if job.limits is not None and {"queue", "priority", "run_at", "share"} & new.keys():
+        # The change alters the job's position among the jobs that wait for the same limit.
+        return True
+    changes_limits = bool(
+        {"concurrency_key", "concurrency_limit", "limits"} & new.keys()
+    )
+    return changes_limits or new.get("run_at", job.now) > job.now
+
+
+def _get_previous_column_values(
+    job: _PendingJobRow, new: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the old values of the changed columns for the event log, with arguments redacted."""
+    previous = {
+        name: getattr(job, name) for name in _COLUMNS_RECORDED_IN_EVENT if name in new
+    }
+    if "run_at" in previous:
+        previous["run_at"] = get_due_time(job).isoformat()
+    data = {name: previous[name] for name in _ARGUMENT_COLUMNS if name in previous}
+    if data and (
+        redaction := registry.get_redaction(
+            registry.find(job.task), job.args, job.kwargs
+        )
+    ):
+        data = redaction.redact_columns(data)
+    if len(typed_json.dumps(data)) > MAX_RECORDED_ARGUMENTS_LENGTH:
+        data = dict.fromkeys(data, "…")
+    # Events are plain JSON, so arguments with typed values are recorded as their text.
+    for name, value in data.items():
+        if typed_json.has_typed_values(value):
+            data[name] = typed_json.dumps(value, ensure_ascii=False)
+    # If only the limits change, their keys are left out: a key may contain hidden arguments.
+    return previous | data or {"limits": "…"}
+
+
+def _classify_skipped_jobs(
+    rows: QuerySet[Job], ids: set[int], result: ChangeResult
+) -> None:
+    """Classify jobs that weren't changed as busy, not waiting or gone, without locking them."""
+    statuses = dict(rows.filter(pk__in=ids).values_list("pk", "status"))
+    pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
+    result.busy.update(pending)
+    result.not_waiting.update(statuses.keys() - pending)
+    result.gone.update(ids - statuses.keys())

@@ -1,0 +1,71 @@
+"""Compare a job's stored limits with those that its task and queue have now.
+
+A job's row doesn't say whether a limit came from the task or from using(). A key that
+the task doesn't declare is therefore assumed to come from using().
+"""
+
+from typing import Any
+
+from django_leasequeue.concurrency import (
+    Limit,
+    get_queue_limit_key,
+    limits_to_column_values,
+)
+from django_leasequeue.conf import conf
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
+
+
+def get_declared_limits(name: str, args: Any, kwargs: Any) -> list[Limit] | None:
+    """Return a task's limits, or None if the task is unknown or rejects the arguments."""
+    task = registry.find(name)
+    if task is None or not isinstance(args, list) or not isinstance(kwargs, dict):
+        return None
+    try:
+        return task.get_limits_for_args(*rebuild_arguments(task, args, kwargs))
+    except (TypeError, ValueError):
+        return None
+
+
+def update_limits(
+    stored: list[Limit], declared: list[Limit], queue: str
+) -> list[Limit]:
+    """Return the task's and the queue's limits, and the stored ones with other keys."""
+    limits = [*declared, *_get_undeclared_limits(stored, declared)]
+    # replace_queue_limits() drops the queue's key even if the task itself declares it.
+    limits = [*declared, *replace_queue_limits(limits, queue, queue)]
+    if stored and stored[0].per is None and stored[0].key != get_queue_limit_key(queue):
+        # A newer job supersedes this one by its first key, so that key stays first.
+        limits.sort(
+            key=lambda limit: limit.per is not None or limit.key != stored[0].key
+        )
+    return stored if {*limits} == {*stored} else limits
+
+
+def has_outdated_limits(stored: list[Limit], declared: list[Limit], queue: str) -> bool:
+    """Return whether a job lacks a limit, other than one that using() has overridden."""
+    overridden = {
+        limit.per is None
+        for limit in _get_undeclared_limits(stored, declared)
+        if limit.key != get_queue_limit_key(queue)
+    }
+    expected = [limit for limit in declared if (limit.per is None) not in overridden]
+    updated = update_limits(stored, expected, queue)
+    return limits_to_column_values(updated) != limits_to_column_values(stored)
+
+
+def _get_undeclared_limits(stored: list[Limit], declared: list[Limit]) -> list[Limit]:
+    keys = {(limit.key, limit.per is None) for limit in declared}
+    return [limit for limit in stored if (limit.key, limit.per is None) not in keys]
+
+
+def replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit]:
+    """Return a job's limits with the old queue's limits replaced by the new queue's."""
+    kept = [existing for existing in limits if existing.key != get_queue_limit_key(old)]
+    limit = conf.concurrency(new)
+    # Apply the new queue's concurrency limit if the job was subject to the old queue's
+    # limit, or has no concurrency limit at all.
+    keys = [existing.key for existing in limits if existing.per is None]
+    if limit is not None and (not keys or get_queue_limit_key(old) in keys):
+        kept.append(Limit(get_queue_limit_key(new), limit))
+    return [*kept, *conf.rates(new)]

@@ -1,0 +1,449 @@
+"""Manually retry finished jobs, and make delayed jobs due immediately.
+
+A retried job gets a fresh set of attempts and keeps its dedup id. If a newer job has
+taken that id and still reserves it, the retry is refused, because it would create a
+duplicate.
+
+If job B depends on job A and both are retried, B is never retried before A (see
+retry_order.py). If A has to be skipped, so is B.
+
+Both operations skip locked rows, so they neither wait for nor block workers,
+dispatches, pruning or each other.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Iterable, MutableMapping
+from datetime import datetime
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.db.models import QuerySet, TextField
+from django.db.models.functions import Cast, Greatest
+
+from django_leasequeue import db, dedup
+from django_leasequeue.exceptions import RetryRefused
+from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
+from django_leasequeue.jobs.actions.retry_order import DependencyNode, RetryPlan
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.dispatch import dedup_takeover
+from django_leasequeue.jobs.dispatch.dedup_takeover import (
+    DedupAcquireResult,
+    DedupAcquireStatus,
+)
+from django_leasequeue.jobs.errors.error_list import get_last_entry
+from django_leasequeue.jobs.rows import events, row_updates
+from django_leasequeue.jobs.rows.batching import (
+    RETRY_SECONDS,
+    apply_in_batches,
+    merge_batch_results,
+    sorted_id_batches,
+    split_into_batches,
+)
+from django_leasequeue.jobs.rows.columns import JobColumns
+from django_leasequeue.jobs.rows.row_updates import build_restart_columns
+from django_leasequeue.states import FINAL, Status
+from django_leasequeue.steps.resuming import delete_fatal_timeouts
+from django_leasequeue.tasks.job_spec import DedupKey
+from django_leasequeue.workflows import dependencies
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
+_FINISHED_FILTER = {"status__in": sorted(FINAL)}
+# The reasons why jobs couldn't be retried, keyed by job id. Each reason is also stored
+# under the name of the job's group, so that the jobs that wait for the group are skipped.
+# A busy job's reason is stored under its dedup key too, so that no older job takes the id.
+SkipReasons = MutableMapping[DependencyNode | DedupKey, DedupAcquireResult]
+
+
+class RetryResult(NamedTuple):
+    """The result of retry(): the ids of the selected jobs, grouped by what happened to them.
+
+    - `retried`: the jobs are pending again, with fresh attempts.
+    - `conflicts`: the jobs weren't retried, because another job now has their dedup id.
+      Maps each job's id to the other job's id, or to None if the caller's transaction
+      can't see the other job.
+    - `unfinished`: the jobs are pending or running.
+    - `busy`: another transaction has locked the row or is assigning the dedup id; try
+      again.
+    - `gone`: the rows no longer exist.
+
+    If a job is in `conflicts` or `busy`, the finished jobs that depend on it are listed
+    there too.
+    """
+
+    retried: set[int]
+    conflicts: dict[int, int | None]
+    unfinished: set[int]
+    busy: set[int]
+    gone: set[int]
+
+    def check(self, pk: int) -> None:
+        """Raise RetryRefused with the reason if job `pk` wasn't retried."""
+        if pk in self.retried:
+            return
+        holder = self.conflicts.get(pk)
+        if pk in self.conflicts:
+            other = (
+                f"job {holder}" if holder else "a job that this transaction can't see"
+            )
+            why = f"{other} now holds its dedup id"
+        elif pk in self.unfinished:
+            why = "it has not finished"
+        elif pk in self.busy:
+            why = "another transaction is changing it or has it locked; try again"
+        else:
+            why = "its row was removed"
+        raise RetryRefused(pk, why, holder)
+
+
+class _RetryRequest(NamedTuple):
+    """The arguments of retry()."""
+
+    selection: JobSelection
+    followers: set[int]
+    is_resume: bool
+    keep_steps: bool
+    holders: dict[DedupKey, int]
+
+
+def retry(
+    selection: JobSelection,
+    followers: set[int],
+    *,
+    is_resume: bool = False,
+    keep_steps: bool = False,
+    holders: dict[DedupKey, int] | None = None,
+) -> RetryResult:
+    """Make the selected finished jobs pending again, with fresh attempts. Return a RetryResult.
+
+    Of several jobs with the same dedup id, only one can be retried: the one that still
+    has the id, or else the newest. A worker may finish that job and free the id while the
+    retry is still in progress, so the job is recorded in `holders`. Calls that belong to
+    one operation share this dict.
+
+    A retried job that depends on other jobs waits for them again. Its id is added to
+    the `followers` set. With `is_resume`, a job that isn't due yet keeps its `run_at`,
+    and each job's event records the resume. With `keep_steps`, the jobs continue instead
+    of starting over.
+    """
+    holders = {} if holders is None else holders
+    request = _RetryRequest(selection, followers, is_resume, keep_steps, holders)
+    result = _retry_in_order(request, selection.ids)
+    for batch in sorted_id_batches(
+        result.unfinished.intersection(selection.ids_with_expiry)
+    ):
+        # Expired jobs are cancelled before a retry, but one whose row was locked is
+        # still pending. Report it as busy rather than unfinished, because trying again
+        # later will work.
+        expired = db.filter_by_ids(selection.rows, batch).filter(
+            dedup.expired_job_condition()
+        )
+        busy = set(expired.order_by().values_list("pk", flat=True))
+        result.unfinished.difference_update(busy)
+        result.busy.update(busy)
+    return result
+
+
+def _retry_in_order(request: _RetryRequest, ids: list[int]) -> RetryResult:
+    rows = request.selection.rows
+    plan = db.retry_transient(rows.db, RETRY_SECONDS, RetryPlan.read, rows, ids)
+    result = RetryResult(set(), {}, set(), set(), set())
+    skipped: SkipReasons = {}
+    without_id = frozenset(plan.ids_needing_dedup_id)
+    keys = plan.dedup_key_by_job_id
+    request.holders.update(plan.unfinished_holders)
+
+    def record(part: RetryResult) -> None:
+        merge_batch_results(result, part)
+        request.holders.update({keys[pk]: pk for pk in part.retried if pk in keys})
+
+    for is_without_id, consecutive_ids in groupby(
+        plan.get_ids_in_retry_order(), without_id.__contains__
+    ):
+        if is_without_id:
+            # These jobs must get their dedup id back. Retry them one per transaction,
+            # because each may have to wait for another transaction that is using the
+            # id.
+            for pk in consecutive_ids:
+                record(_retry_job_without_dedup_id(request, pk, plan, skipped))
+            continue
+        for batch in split_into_batches(list(consecutive_ids)):
+            part, newly_skipped = db.retry_transient(
+                rows.db, RETRY_SECONDS, _retry_batch, request, batch, plan, skipped
+            )
+            record(part)
+            skipped.update(newly_skipped)
+    if plan.ids_needing_dedup_id != without_id:
+        # Other jobs took over some dedup ids while this retry was in progress. That
+        # affects the order in which jobs must be retried, so compute a new order and
+        # try the skipped jobs again.
+        skipped_ids = sorted({*result.busy, *result.conflicts})
+        result.busy.clear()
+        result.conflicts.clear()
+        merge_batch_results(result, _retry_in_order(request, skipped_ids))
+    return result
+
+
+def _retry_batch(
+    request: _RetryRequest, ids: list[int], plan: RetryPlan, skipped_before: SkipReasons
+) -> tuple[RetryResult, SkipReasons]:
+    """Retry a batch of jobs in one transaction. Return the result and the newly skipped jobs.
+
+    `ids` must list predecessors before the jobs that depend on them.
+    """
+    selection, followers = request.selection, request.followers
+    rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
+    # Don't modify `skipped_before`, because this transaction may be rolled back and retried.
+    skipped = ChainMap({}, skipped_before)
+    with db.write_transaction(rows):
+        finished = db.filter_by_ids(rows, ids, **_FINISHED_FILTER).order_by("pk")
+        columns = finished.values_list(
+            "pk", "dedup_id", "released_dedup_id", DATABASE_NOW
+        )
+        locked = selection.lock(columns)
+        retryable = {
+            pk
+            for pk, current_dedup_id, released_dedup_id, _ in locked
+            if current_dedup_id is not None or not released_dedup_id
+        }
+        plan.ids_needing_dedup_id.update({pk for pk, *_ in locked} - retryable)
+        others = db.filter_by_ids(rows, set(ids) - retryable).order_by()
+        statuses = dict(others.values_list("pk", "status"))
+        for pk in ids:
+            skip_reason = _get_predecessor_skip_reason(pk, plan, skipped)
+            if pk in retryable and skip_reason is None:
+                result.retried.add(pk)
+            elif pk in retryable or statuses.get(pk) in FINAL:
+                _record_skipped_job(
+                    pk,
+                    skip_reason or (DedupAcquireStatus.ROW_LOCKED, None),
+                    plan,
+                    skipped,
+                    result,
+                )
+            else:
+                (result.unfinished if pk in statuses else result.gone).add(pk)
+        if result.retried:
+            _make_pending(request, result.retried, now=locked[0][-1])
+        waiting = result.retried & plan.predecessors_by_job_id.keys()
+        dependencies.block_retried_dependent_jobs(rows, waiting)
+        followers.update(waiting)
+    return result, skipped.maps[0]
+
+
+def _get_predecessor_skip_reason(
+    pk: int, plan: RetryPlan, skipped: SkipReasons
+) -> DedupAcquireResult | None:
+    """If a job that this one depends on couldn't be retried, return the reason, or else None."""
+    predecessors = plan.predecessors_by_job_id.get(pk, ())
+    return next((skipped[node] for node in predecessors if node in skipped), None)
+
+
+def _record_skipped_job(
+    pk: int,
+    takeover_result: DedupAcquireResult,
+    plan: RetryPlan,
+    skipped: SkipReasons,
+    result: RetryResult,
+) -> None:
+    """Record that a job wasn't retried.
+
+    It is added to `result` for the caller, and to `skipped` so that its dependent jobs
+    are skipped too.
+    """
+    takeover_status, holder = skipped[pk] = takeover_result
+    if pk in plan.group_by_job_id:
+        skipped.setdefault(plan.group_by_job_id[pk], takeover_result)
+    if takeover_status is DedupAcquireStatus.HELD_BY_OTHER_JOB:
+        result.conflicts[pk] = holder
+    else:
+        result.busy.add(pk)
+        if key := plan.dedup_key_by_job_id.get(pk):
+            skipped.setdefault(key, takeover_result)
+
+
+def _make_pending(
+    request: _RetryRequest, ids: set[int], now: datetime, **extra_columns: Any
+) -> None:
+    """Make these finished jobs pending. Lock their rows first."""
+    rows = request.selection.rows
+    if request.keep_steps:
+        delete_fatal_timeouts(rows, ids)
+        _end_error_repeats(rows, ids)
+    db.filter_by_ids(rows, ids, **_FINISHED_FILTER).update(
+        **extra_columns, **_build_retry_columns(request, now)
+    )
+
+
+def _end_error_repeats(rows: QuerySet[Job], ids: set[int]) -> None:
+    """Keep each job's next error from counting as a repeat of its last, as a new round would."""
+    jobs = (
+        db.filter_by_ids(rows, ids).order_by().alias(text=Cast("errors", TextField()))
+    )
+    for pk, errors in jobs.filter(text__contains='"times"').values_list("pk", "errors"):
+        if "times" in (last := get_last_entry(errors)):
+            last["round"] = None
+            db.filter_by_ids(rows, [pk]).update(errors=errors)
+
+
+def _build_retry_columns(request: _RetryRequest, now: datetime) -> JobColumns:
+    restart = build_restart_columns()
+    if request.keep_steps:
+        del restart["round"], restart["progress"]
+    if request.is_resume:
+        # A follower that was dispatched for a later time must not start early.
+        restart["run_at"] = Greatest(
+            "run_at", db.DatabaseNow(), output_field=UTCDateTimeField()
+        )
+    return {
+        **restart,
+        **events.build_user_event_update(
+            events.RETRIED,
+            now,
+            resumed=request.is_resume or None,
+            kept_steps=request.keep_steps or None,
+        ),
+        # Recompute `blocked`, because release 0.1.0 sets it to 0 on cancel even for a
+        # job with limits.
+        "blocked": row_updates.unblocked_state_expression(),
+        "finished_at": None,
+        "status": Status.PENDING,
+    }
+
+
+def split_into_retry_batches(
+    rows: QuerySet[Job], ids: Iterable[int]
+) -> list[list[int]]:
+    """Split the job ids into batches that can each be passed to a separate retry() call.
+
+    Jobs that must be retried in a particular order, because of dependencies or dedup
+    ids, stay in one batch.
+    """
+    return RetryPlan.read(rows, ids).split_into_independent_batches()
+
+
+# Retrying a job whose dedup id was taken by another job
+
+
+def _retry_job_without_dedup_id(
+    request: _RetryRequest, pk: int, plan: RetryPlan, skipped: SkipReasons
+) -> RetryResult:
+    """Retry a job whose dedup id was taken by another job, if it can get the id back.
+
+    The job is skipped if a job that it depends on couldn't be retried.
+    """
+    rows, result = request.selection.rows, RetryResult(set(), {}, set(), set(), set())
+    change = partial(_reacquire_dedup_id_and_retry, request=request)
+    key = plan.dedup_key_by_job_id[pk]
+    rival = skipped.get(key)
+    if (holder := request.holders.get(key, pk)) != pk:
+        rival = DedupAcquireStatus.HELD_BY_OTHER_JOB, holder
+    takeover_result = (
+        _get_predecessor_skip_reason(pk, plan, skipped)
+        or rival
+        or dedup_takeover.retry_on_dedup_race(rows, change, pk)
+    )
+    if takeover_result[0] is DedupAcquireStatus.ACQUIRED:
+        result.retried.add(pk)
+        return result
+    status = rows.filter(pk=pk).values_list("status", flat=True).first()
+    if status in FINAL:
+        _record_skipped_job(pk, takeover_result, plan, skipped, result)
+    else:
+        (result.gone if status is None else result.unfinished).add(pk)
+    return result
+
+
+def _reacquire_dedup_id_and_retry(
+    rows: QuerySet[Job], pk: int, request: _RetryRequest
+) -> DedupAcquireResult:
+    """Reacquire the job's dedup id and retry it, or return the job that now holds the id."""
+    selection, followers = request.selection, request.followers
+    job_row = db.filter_by_ids(rows, [pk], **_FINISHED_FILTER)
+    columns = (
+        "pk",
+        "queue",
+        "dedup_id",
+        "released_dedup_id",
+        dependencies.has_dependencies_condition(rows),
+        DATABASE_NOW,
+    )
+    locked = selection.lock(job_row.values_list(*columns))
+    if not locked:
+        return DedupAcquireStatus.JOB_UNAVAILABLE, None
+    _, queue, current_dedup_id, released_dedup_id, follows, now = locked[0]
+    regained: dict[str, Any] = {}
+    if current_dedup_id is None and released_dedup_id is not None:
+        takeover_status, holder = dedup_takeover.acquire_dedup_id(
+            rows, queue, released_dedup_id
+        )
+        if takeover_status is not DedupAcquireStatus.ACQUIRED:
+            return takeover_status, holder
+        regained = dedup.get_values_to_restore_dedup_id()
+    _make_pending(request, {pk}, now, **regained)
+    if follows:
+        dependencies.block_retried_dependent_jobs(rows, {pk})
+        followers.add(pk)
+    return DedupAcquireStatus.ACQUIRED, None
+
+
+# Making delayed jobs due
+
+
+class RunNowResult(NamedTuple):
+    """The result of run_now(), as sets of job ids.
+
+    - `made_due`: the jobs are now due.
+    - `unchanged`: the jobs were already due.
+    - `not_waiting`: the jobs are running or have finished.
+    - `busy`: another transaction has locked the row; try again.
+    - `gone`: the rows no longer exist.
+    """
+
+    made_due: set[int]
+    unchanged: set[int]
+    not_waiting: set[int]
+    busy: set[int]
+    gone: set[int]
+
+
+def run_now(selection: JobSelection) -> RunNowResult:
+    """Make the selected delayed jobs due immediately, and return a RunNowResult."""
+    result = RunNowResult(set(), set(), set(), set(), set())
+    return apply_in_batches(
+        result, partial(_make_batch_due_now, selection), selection.rows, selection.ids
+    )
+
+
+def _make_batch_due_now(
+    selection: JobSelection, rows: QuerySet[Job], ids: list[int]
+) -> RunNowResult:
+    with db.write_transaction(rows):
+        delayed = _get_delayed_jobs(rows, ids).order_by("pk")
+        locked = selection.lock(delayed.values_list("pk", DATABASE_NOW))
+        made_due = {pk for pk, _ in locked}
+        if made_due:
+            event = events.build_user_event_update(events.MADE_DUE, locked[0][-1])
+            columns: JobColumns = {"run_at": db.DatabaseNow(), **event}
+            _get_delayed_jobs(rows, made_due).update(**columns)
+    others = set(ids) - made_due
+    statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))
+    pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
+    busy = set(_get_delayed_jobs(rows, pending).values_list("pk", flat=True))
+    return RunNowResult(
+        made_due,
+        unchanged=pending - busy,
+        not_waiting=statuses.keys() - pending,
+        busy=busy,
+        gone=others - statuses.keys(),
+    )
+
+
+def _get_delayed_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:
+    return db.filter_by_ids(
+        rows, ids, status=Status.PENDING, run_at__gt=db.DatabaseNow()
+    )

@@ -1,0 +1,558 @@
+"""Handle a dispatch whose dedup id already belongs to an existing job, called the holder.
+
+Depending on the Dedup options, the dispatch either changes the holder or is skipped. A
+change is decided and written while the holder's row is locked. A skipped dispatch only
+increments a counter on the holder, so it never queues for the row lock.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+
+from django.db import connections, transaction
+from django.db.models import F, Q, QuerySet, Value
+from django.db.models.functions import Greatest
+
+from django_leasequeue import db, dedup
+from django_leasequeue.concurrency import get_job_limits, parse_limits, slots
+from django_leasequeue.dedup import (
+    DispatchOutcome,
+    annotate_dedup_window_and_expiry,
+    get_values_to_release_dedup_id,
+)
+from django_leasequeue.exceptions import DedupConflict, UnknownTask
+from django_leasequeue.fields import UTCDateTimeField
+from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.actions.action_log import logger
+from django_leasequeue.jobs.rows import deferred_writes, row_updates
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
+from django_leasequeue.shares.due_times import DUE_AT
+from django_leasequeue.states import FINAL, Blocked, Status
+from django_leasequeue.steps.lookups import find_jobs_with_steps
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import CELERY_PREFIX, DedupKey, PreparedJob
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.workflows.dependencies import get_dependency_queryset
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
+# When a duplicate dispatch is skipped, a counter on the existing job is incremented.
+# This is how many seconds that UPDATE waits if the job's row is locked: much longer
+# than a dispatch or a worker holds the lock, but too short to slow down a request.
+DUPLICATE_COUNT_LOCK_WAIT_SECONDS = 0.25
+# A claimed job can still expire while it waits in the worker for a free thread. Workers
+# release jobs that they can't start within two seconds, so a job is safe if it was
+# claimed at least this long before its expiry.
+_PREFETCH_EXPIRY_MARGIN = timedelta(seconds=10)
+# Maximum number of ids in one IN list. Older SQLite versions allow only 999 parameters.
+MAX_IDS_PER_QUERY = 500
+
+JobsByDedupKey: TypeAlias = "dict[DedupKey, Job]"
+
+
+# Finding the jobs that hold dedup ids
+
+
+def group_by_dedup_key(batch: list[PreparedJob]) -> dict[DedupKey, list[PreparedJob]]:
+    """Group the dispatches that have a dedup id by (queue, dedup id), keeping their order."""
+    by_key: dict[DedupKey, list[PreparedJob]] = {}
+    for prepared in batch:
+        if (key := prepared.dedup_key) is not None:
+            by_key.setdefault(key, []).append(prepared)
+    return by_key
+
+
+def find_jobs_by_dedup_key(
+    rows: QuerySet[Job], keys: Collection[DedupKey], *, locking: bool = False
+) -> JobsByDedupKey:
+    """Return the jobs that have these (queue, dedup id) pairs, keyed by pair.
+
+    This includes jobs that no longer block duplicates but still have the id in their
+    row. If `locking` is True, use SELECT ... FOR UPDATE, which on InnoDB also sees rows
+    that are newer than the transaction's snapshot.
+    """
+    if len(keys) == 1:
+        # For one row, building a query with the ORM takes longer than running it.
+        [key] = keys
+        holder = db.find_job_by_dedup_id(rows, *key, locking=locking)
+        return {} if holder is None else {key: holder}
+    ids_by_queue = defaultdict(list)
+    for queue, dedup_id in sorted(keys):
+        ids_by_queue[queue].append(dedup_id)
+    holders: list[Job] = []
+    for queue, ids in ids_by_queue.items():
+        for start in range(0, len(ids), MAX_IDS_PER_QUERY):
+            chunk = ids[start : start + MAX_IDS_PER_QUERY]
+            query = annotate_dedup_window_and_expiry(
+                rows.filter(queue=queue, dedup_id__in=chunk)
+            ).order_by()
+            holders += query.select_for_update() if locking else query
+    return _index_by_dedup_key(holders)
+
+
+def lock_existing_jobs(
+    rows: QuerySet[Job], holders: list[Job], is_fresh: bool
+) -> JobsByDedupKey | None:
+    """Lock the jobs in `holders`, and return their current rows by (queue, dedup id).
+
+    The jobs are locked in primary key order. `is_fresh` is False if they may have been
+    read from an outdated snapshot.
+
+    If a job has changed since it was read, a worker may have claimed it, and its row
+    must not stay locked. In that case, roll back the current transaction or savepoint
+    and return None.
+    """
+    annotated = annotate_dedup_window_and_expiry(rows)
+    holders = sorted(holders, key=lambda holder: holder.pk)
+    locked: list[Job] = []
+    for start in range(0, len(holders), MAX_IDS_PER_QUERY):
+        chunk = holders[start : start + MAX_IDS_PER_QUERY]
+        ids = [holder.pk for holder in chunk]
+        if not is_fresh:
+            # The jobs may have been read from an old snapshot. A locking read returns
+            # their current state.
+            locked += db.lock_rows(annotated.filter(pk__in=ids))
+            continue
+        unchanged = Q()
+        for status in {holder.status for holder in chunk}:
+            with_status = [holder.pk for holder in chunk if holder.status == status]
+            # There is no need to check for a changed dedup id or queue, because the
+            # result is indexed by each row's current values.
+            unchanged |= Q(pk__in=with_status, status=status, dedup_id__isnull=False)
+        locked_chunk = db.lock_rows_still_matching(annotated, ids, unchanged)
+        if len(locked_chunk) < len(ids):
+            transaction.set_rollback(True, using=rows.db)
+            return None
+        locked += locked_chunk
+    ids = [holder.pk for holder in locked]
+    if deferred_writes.apply_deferred_writes(rows, ids):
+        locked = db.lock_rows(db.filter_by_ids(annotated, ids))
+    return _index_by_dedup_key(locked)
+
+
+def _index_by_dedup_key(jobs: list[Job]) -> JobsByDedupKey:
+    return {(job.queue, job.dedup_id): job for job in jobs if job.dedup_id is not None}
+
+
+def check_for_task_conflicts(
+    holders: JobsByDedupKey, by_key: dict[DedupKey, list[PreparedJob]]
+) -> None:
+    """Raise DedupConflict if two different tasks use the same dedup id.
+
+    The conflict may be within the batch, or with an existing job.
+    """
+    for (queue, dedup_id), dispatches in by_key.items():
+        holder = holders.get((queue, dedup_id))
+        first_task = dispatches[0].values["task"]
+        for prepared in dispatches:
+            if holder is not None and dedup.holds_dedup_id(holder):
+                check_same_task(holder, prepared)
+            elif (task := prepared.values["task"]) != first_task:
+                raise DedupConflict(dedup_id, queue, task, None, first_task)
+
+
+def check_same_task(holder: Job, prepared: PreparedJob) -> None:
+    """Raise DedupConflict if the job that holds the dedup id belongs to a different task."""
+    try:
+        name = registry.get(holder.task).name
+    except UnknownTask:
+        name = holder.task
+    if name != prepared.values["task"]:
+        raise DedupConflict(
+            prepared.required_dedup.id,
+            prepared.values["queue"],
+            prepared.values["task"],
+            holder.pk,
+            holder.task,
+        )
+
+
+# Applying a duplicate dispatch to the existing job
+
+
+class DuplicateAction(NamedTuple):
+    """The effect of a duplicate dispatch on the existing job.
+
+    `columns` holds the values to update, apart from the `suppressed` counter.
+    """
+
+    outcome: DispatchOutcome
+    columns: dict[str, Any]
+
+
+def get_duplicate_action(
+    prepared: PreparedJob, holder: Job, *, reschedule: bool = False
+) -> DuplicateAction:
+    """Decide how a duplicate dispatch changes the existing job, according to its Dedup options.
+
+    Several options can take effect together, but only one outcome is reported. In order
+    of precedence, it is RERUN, REPLACED, EXTENDED or SKIPPED. `reschedule` has the effect
+    of the option `postpone`.
+    """
+    rules = prepared.required_dedup
+    outcome = DispatchOutcome.SKIPPED
+    columns: dict[str, Any] = {}
+    if rules.extend and holder.dedup_ttl is not None:
+        outcome = DispatchOutcome.EXTENDED
+        columns["dedup_until"] = db.DatabaseNow(holder.dedup_ttl)
+    rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
+    ids = [holder.pk] if _depends_on_steps(prepared, holder) else []
+    with_steps = find_jobs_with_steps(rows, ids)
+    # A pending job with steps won't repeat them, so it needs a rerun as a running job does.
+    # `replace` restarts it instead, unless it is only on its way to another process.
+    needs_rerun = rules.rerun and (
+        holder.status == Status.RUNNING
+        or (with_steps and (holder.redelivered or not rules.replace))
+    )
+    if holder.status == Status.PENDING and rules.replace and not needs_rerun:
+        outcome = DispatchOutcome.REPLACED
+        columns |= {
+            "args": prepared.values["args"],
+            "kwargs": prepared.values["kwargs"],
+        }
+        columns |= _get_changed_limit_columns(prepared, holder)
+        columns |= _get_changed_share_columns(prepared, holder)
+        columns |= _get_changed_options(prepared, holder)
+        if "priority" in columns:
+            # A turn and a place in a waiting line belong to the old priority.
+            columns["run_at"] = DUE_AT
+            if holder.limits is not None:
+                columns["blocked"] = row_updates.unblock_from_limits_expression(
+                    prepared.limits
+                )
+        # The job takes over the expiry of the dispatch that supplied its new arguments.
+        columns["expires_at"] = prepared.expires_at
+        if with_steps:
+            # The job's saved step results were computed from the old arguments. Restart
+            # it with fresh attempts, so that they aren't reused.
+            columns |= row_updates.build_attempt_reset_columns()
+        # A sleep or a wait for a signal is discarded with the steps, and so is its due time.
+        if rules.postpone or reschedule or with_steps.get(holder.pk):
+            columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
+            if holder.concurrency_key is not None or holder.limits is not None:
+                # The postponed job needn't wait for a concurrency or rate limit until it is due.
+                columns["blocked"] = row_updates.unblock_from_limits_expression(
+                    prepared.limits
+                )
+    if needs_rerun:
+        outcome = DispatchOutcome.RERUN
+        columns["rerun"] = True
+        if holder.superseded_by is not None:
+            # A newer job had marked this one for cancellation, but the rerun request is
+            # more recent and overrides that.
+            columns["superseded_by"] = None
+        if rules.replace:
+            columns |= {
+                "next_args": prepared.values["args"],
+                "next_kwargs": prepared.values["kwargs"],
+                **_get_changed_options(prepared, holder),
+            }
+    elif holder.expires_at is not None and _may_expire_while_claimed(holder):
+        # The existing job will do the work of this dispatch, so it must not expire
+        # sooner than a new job would have.
+        columns["expires_at"] = _later_expiry_expression(prepared)
+    return DuplicateAction(outcome, columns)
+
+
+def _depends_on_steps(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether the duplicate's effect depends on steps that the job may have recorded."""
+    rules = prepared.required_dedup
+    has_run = holder.status == Status.PENDING and holder.claims > 0
+    return has_run and (rules.replace or rules.rerun)
+
+
+def _may_expire_while_claimed(holder: Job) -> bool:
+    """Return whether a worker has claimed the job, but it may still expire before its task starts.
+
+    The row doesn't show whether the task has started. Such a job therefore keeps its
+    dedup id, like any other running job.
+    """
+    return (
+        holder.status == Status.RUNNING
+        and holder.started_at is not None
+        and holder.expires_at is not None
+        and holder.started_at == holder.last_attempted_at
+        and holder.expires_at - holder.started_at < _PREFETCH_EXPIRY_MARGIN
+    )
+
+
+def _later_expiry_expression(prepared: PreparedJob) -> Greatest | None:
+    """Return an SQL expression for the later of the existing job's and the dispatch's expiry.
+
+    Return None if the dispatch never expires.
+    """
+    expires_at, field = prepared.expires_at, UTCDateTimeField()
+    if expires_at is None:
+        return None
+    new = Value(expires_at, field) if isinstance(expires_at, datetime) else expires_at
+    return Greatest("expires_at", new, output_field=field)
+
+
+def _get_changed_limit_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
+    """Return the concurrency and rate limit columns for the new arguments, or {} if unchanged."""
+    names = ("concurrency_key", "concurrency_limit")
+    columns = {name: prepared.values[name] for name in names}
+    columns["limits"] = prepared.limits
+    if all(getattr(holder, name) == value for name, value in columns.items()):
+        return {}
+    # The new arguments give the job different concurrency or rate limits. If it was
+    # blocked by one of the old limits, unblock it.
+    return {
+        **columns,
+        "blocked": row_updates.unblock_from_limits_expression(columns["limits"]),
+    }
+
+
+def _get_changed_share_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
+    """Return the columns that give the job the dispatch's share, or {} if it is unchanged."""
+    columns = {name: prepared.values.get(name) for name in ("share", "share_weight")}
+    if all(getattr(holder, name) == value for name, value in columns.items()):
+        return {}
+    # A turn belongs to the old share.
+    return columns | {"run_at": DUE_AT}
+
+
+def _get_changed_options(prepared: PreparedJob, holder: Job) -> dict[str, Any]:
+    """Return the options that were passed to the duplicate, and differ from the job's."""
+    return {
+        name: value
+        for name, value in (prepared.replacing_options or {}).items()
+        if value != getattr(holder, name)
+        and not (name == "meta" and _is_sent_by_celery(prepared, holder))
+    }
+
+
+def _is_sent_by_celery(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether the Celery bridge, not the caller, chose `group`, `after` and `meta`."""
+    groups = prepared.values.get("group"), holder.group
+    return any(group and group.startswith(CELERY_PREFIX) for group in groups)
+
+
+def _has_other_predecessors(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether the duplicate follows a stored job or a group that the job doesn't."""
+    if prepared.dependencies is None:
+        return bool(prepared.after_group) and prepared.after_group != holder.after_group
+    rows = get_dependency_queryset(QuerySet(type(holder), using=holder._state.db))
+    stored = rows.filter(job_id=holder.pk).values_list("predecessor_id", "group")
+    if not stored and holder.blocked == Blocked.AWAITS_JOBS:
+        # The job belongs to this batch, whose dependencies are stored last.
+        return False
+    others = {*prepared.dependencies.predecessors}.difference(*stored)
+    return any(isinstance(other, int | str) for other in others)
+
+
+def _warn_about_ignored_options(
+    prepared: PreparedJob, holder: Job, outcome: DispatchOutcome
+) -> None:
+    """Warn if the job will do a duplicate's work without some of the duplicate's options."""
+    values, cures = prepared.values, {}
+    if not _is_sent_by_celery(prepared, holder):
+        if values.get("group", holder.group) != holder.group:
+            cures["group"] = (
+                "Make the group part of the dedup id, or use meta for a mere label."
+            )
+        if _has_other_predecessors(prepared, holder):
+            cures["after or after_group"] = "Use supersedes=True instead of a dedup id."
+    if outcome is DispatchOutcome.RERUN and prepared.required_dedup.replace:
+        # A run must free the same slots that it has taken, so its keys can't change.
+        keys = {values["concurrency_key"], values.get("share")}
+        keys.update(limit.key for limit in parse_limits(prepared.limits))
+        if keys - {None, holder.share, *(old.key for old in get_job_limits(holder))}:
+            cures["concurrency, rate or share key"] = (
+                "Make the key part of the dedup id."
+            )
+    for name, cure in cures.items():
+        warn_at_caller(
+            f"A duplicate dispatch of {holder.task!r} ignores its {name}, because the "
+            f"existing job keeps its own. {cure}"
+        )
+
+
+def warn_about_skipped_duplicate(prepared: PreparedJob, holder: Job) -> None:
+    """Warn if an unfinished job lacks a skipped duplicate's group, predecessors or arguments."""
+    if holder.status in FINAL or prepared.schedule_columns:
+        return
+    _warn_about_ignored_options(prepared, holder, DispatchOutcome.SKIPPED)
+    arguments = prepared.values["args"], prepared.values["kwargs"]
+    if prepared.required_dedup.replace and arguments != (holder.args, holder.kwargs):
+        # This depends on timing, so it belongs in production's log.
+        logger.warning(
+            "Job %s (%s) is already running, so a duplicate's new arguments were dropped. "
+            "Add rerun=True to the Dedup to run them afterwards.",
+            holder.pk,
+            holder.task,
+        )
+
+
+def must_lock_existing_job(
+    holder: Job, dispatches: list[PreparedJob], in_caller_transaction: bool
+) -> bool:
+    """Return whether the existing job's row must be locked to handle these duplicates of it.
+
+    It must be locked if a duplicate changes the job, or if the job no longer reserves
+    its dedup id and a new job will take the id.
+
+    Inside the caller's transaction, a running job isn't locked just to extend the
+    period in which its duplicates are skipped. The lock would keep its worker from
+    renewing the lease, so that change is written after the commit.
+    """
+    if not dedup.holds_dedup_id(holder):
+        return True
+    # Without the lock, a worker could add or delete steps while they are looked up.
+    if any(_depends_on_steps(prepared, holder) for prepared in dispatches):
+        return True
+    columns = {
+        name
+        for prepared in dispatches
+        for name in get_duplicate_action(prepared, holder).columns
+    }
+    if not in_caller_transaction:
+        return bool(columns)
+    if holder.status == Status.RUNNING:
+        return bool(columns - {"dedup_until"})
+    # Lock a pending job even if the duplicate doesn't change it. The caller relies on
+    # this job to do the work, so it must not start before the caller's data is
+    # committed.
+    return bool(columns) or holder.status not in FINAL
+
+
+def apply_duplicate_to_locked_job(
+    rows: QuerySet[Job], holder: Job, prepared: PreparedJob, action: DuplicateAction
+) -> None:
+    """Apply a duplicate dispatch to the existing job, and increment its `suppressed` counter.
+
+    The caller must have locked the job.
+    """
+    if action.outcome in (DispatchOutcome.REPLACED, DispatchOutcome.RERUN):
+        _warn_about_ignored_options(prepared, holder, action.outcome)
+    if (
+        action.outcome is DispatchOutcome.REPLACED
+        and not prepared.required_dedup.postpone
+        and expiry.would_expire_before_due(rows.db, holder, prepared)
+    ):
+        # With the holder's due time, the work of both dispatches would be lost.
+        action = get_duplicate_action(prepared, holder, reschedule=True)
+    if "blocked" in action.columns and holder.concurrency_key is not None:
+        # Other jobs with the same concurrency key may be blocked behind this one, so wake them.
+        slots.wake_waiting_jobs_on_commit(rows, {holder.concurrency_key: 1})
+    db.filter_by_ids(rows, [holder.pk]).update(
+        **action.columns, **_build_duplicate_count_columns()
+    )
+    if "expires_at" in action.columns and prepared.expires is not None:
+        expiry.schedule_expiry_checks(rows, {holder.pk: prepared.expires})
+    _update_job_instance(holder, action.columns | _build_duplicate_count_columns())
+
+
+def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
+    """Restart the period in which duplicates of a running job are skipped.
+
+    The period is counted from now, but is written only after the caller's transaction
+    commits.
+    """
+    now, field = db.database_now(rows.db), UTCDateTimeField()
+    end = Value(now + holder.dedup_ttl, field)
+    columns = _build_duplicate_count_columns() | {
+        "last_suppressed_at": Value(now, field),
+        # Another dispatch may extend the window further before this write runs, so
+        # never shorten it.
+        "dedup_until": Greatest("dedup_until", end, output_field=field),
+    }
+    same_id = {"queue": holder.queue, "dedup_id": holder.dedup_id}
+
+    def write_window_end(ids: set[int]) -> None:
+        with (
+            db.write_transaction(rows),
+            db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
+        ):
+            db.filter_by_ids(rows, ids, **same_id).update(**columns)
+
+    def write_with_retries(ids: set[int]) -> None:
+        db.retry_transient(rows.db, RETRY_SECONDS, write_window_end, ids)
+
+    deferred_writes.defer_until_commit(rows, write_with_retries, [holder.pk])
+    _update_job_instance(holder, columns)
+
+
+def record_skipped_duplicates_now(rows: QuerySet[Job], skipped: Counter[Job]) -> None:
+    """Add the skipped dispatches to the `suppressed` counters of jobs that are already locked."""
+    for times, ids in _group_ids_by_duplicate_count(skipped).items():
+        db.filter_by_ids(rows, ids).update(**_build_duplicate_count_columns(times))
+    for holder in skipped:
+        _update_job_instance(holder, _build_duplicate_count_columns())
+
+
+def record_skipped_duplicates_on_commit(
+    rows: QuerySet[Job], skipped: Counter[Job]
+) -> None:
+    """Add the skipped dispatches to the jobs' `suppressed` counters after the commit.
+
+    Outside a transaction, do it immediately. Rows that stay locked aren't updated.
+    """
+    if not skipped:
+        return
+    # Read the ids now, because the caller may delete an instance before the commit,
+    # which clears its pk.
+    ids_by_count = _group_ids_by_duplicate_count(skipped)
+
+    def write_counts() -> None:
+        if skipped.total() == 1:
+            # A single increment takes one statement, whereas the general case below
+            # needs a transaction.
+            [pk] = ids_by_count[1]
+            if not db.record_skipped_duplicate(
+                rows, pk, DUPLICATE_COUNT_LOCK_WAIT_SECONDS
+            ):
+                return
+        else:
+            for times, ids in ids_by_count.items():
+                db.update_when_unlocked(
+                    rows,
+                    ids,
+                    _build_duplicate_count_columns(times),
+                    DUPLICATE_COUNT_LOCK_WAIT_SECONDS,
+                )
+        for holder in skipped:
+            _update_job_instance(holder, _build_duplicate_count_columns())
+
+    if connections[rows.db].in_atomic_block:
+        db.on_commit(write_counts, using=rows.db)
+    else:
+        write_counts()
+
+
+def _group_ids_by_duplicate_count(skipped: Counter[Job]) -> dict[int, list[int]]:
+    ids_by_count = defaultdict(list)
+    for holder, times in skipped.items():
+        ids_by_count[times].append(holder.pk)
+    return ids_by_count
+
+
+def _build_duplicate_count_columns(times: int = 1) -> dict[str, Any]:
+    return {
+        "suppressed": F("suppressed") + times,
+        "last_suppressed_at": db.DatabaseNow(),
+    }
+
+
+def _update_job_instance(holder: Job, columns: dict[str, Any]) -> None:
+    """Update the model instance to match the column values that were written."""
+    for name, value in columns.items():
+        if hasattr(value, "resolve_expression"):
+            # The database computed this value, so defer the field to load it on first access.
+            vars(holder).pop(name, None)
+        else:
+            setattr(holder, name, value)
+
+
+def release_dedup_ids(rows: QuerySet[Job], holders: list[Job]) -> None:
+    """Clear the dedup ids of jobs that no longer reserve them. The caller must have
+    locked the jobs.
+    """
+    expiry.cancel_expired_before_dedup_release(rows, holders)
+    db.filter_by_ids(rows, [holder.pk for holder in holders]).update(
+        **get_values_to_release_dedup_id()
+    )

@@ -1,0 +1,363 @@
+"""Insert the rows of new jobs, with their GroupWait and Expiry rows in the same transaction."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import lru_cache, partial
+from operator import add
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from django.db import IntegrityError, transaction
+from django.db.models import F, QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.dispatch.supersede import supersede
+from django_leasequeue.states import Blocked
+from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.tasks.series import JobSeries
+from django_leasequeue.tasks.values import serialization
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import GroupWait, Job
+
+# Maximum number of rows, and bytes of arguments, per INSERT. A statement must fit in
+# max_allowed_packet, whose smallest default is MariaDB's 16 MiB. 4 MiB fits even if
+# escaping doubles its size.
+MAX_ROWS_PER_INSERT = 1000
+MAX_BYTES_PER_INSERT = 4 * 1024 * 1024
+# Maximum number of GroupWait rows per INSERT.
+_MAX_GROUP_WAIT_ROWS_PER_INSERT = 500
+# Columns whose values are already encoded as JSON strings.
+JSON_ENCODED_COLUMNS = ("args", "kwargs")
+_NOW = db.DatabaseNow()
+# Cached so that jobs with the same delay share one expression object, which is cheap to compare.
+_cached_database_now = lru_cache(db.DatabaseNow)
+
+
+def insert(
+    rows: QuerySet[Job], prepared: PreparedJob, lock_timeout: float | None = None
+) -> Job:
+    """Insert one job and return it.
+
+    In autocommit mode, `lock_timeout` limits the seconds that the INSERT waits for a
+    concurrent transaction with the same dedup id.
+    """
+    columns = _build_new_job_columns(_new_nonce(), prepared)
+    if lock_timeout is not None:
+        columns["created_at"] = db.DatabaseNowSettingLockTimeout(lock_timeout)
+    with _add_sequence_reset_hint(rows):
+        columns |= db.insert_row(rows, columns, JSON_ENCODED_COLUMNS)
+    return _build_job_instance(rows, prepared, columns)
+
+
+def insert_jobs_with_related_rows(
+    rows: QuerySet[Job], batch: list[PreparedJob]
+) -> list[Job]:
+    """Insert jobs and return them, along with the rows that track their expiry or wait for a group.
+
+    A job with `supersedes=True` also cancels the older jobs with its concurrency key.
+    The caller must store any dependencies on other jobs.
+    """
+    jobs = insert_many(rows, batch)
+    create_group_wait_rows(rows, batch, jobs)
+    store_expiry_checks(rows, batch, jobs)
+    supersede(rows, batch, jobs)
+    return jobs
+
+
+def insert_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
+    """Insert jobs in the current transaction, and return them with their ids.
+
+    Ids ascend in the order of `batch`. Dedup ids are written in sorted order, so that
+    two batches with the same dedup ids never deadlock.
+    """
+    keyed = [
+        index for index, prepared in enumerate(batch) if prepared.dedup_key is not None
+    ]
+    ordered = sorted(keyed, key=lambda index: batch[index].dedup_key or ())
+    with _add_sequence_reset_hint(rows):
+        # Without row locks, as on SQLite, only one transaction writes at a time, so the
+        # order can't cause a deadlock.
+        if ordered == keyed or not db.has_row_locks(rows):
+            return _insert_in_chunks(rows, batch)
+        new_rows = list(map(partial(_build_new_job_columns, _new_nonce()), batch))
+        if db.supports_update_order_by(rows):
+            _insert_then_set_dedup_ids(
+                rows, batch, new_rows, [new_rows[index] for index in ordered]
+            )
+        else:
+            ids = db.reserve_ids(rows, len(new_rows)) or _reserve_ids_by_insert(
+                rows, batch, new_rows
+            )
+            for columns, pk in zip(new_rows, ids, strict=True):
+                columns["id"] = pk
+            unkeyed = sorted(set(range(len(new_rows))).difference(keyed))
+            order = [*ordered, *unkeyed]
+            _insert_in_order(
+                rows,
+                [batch[index] for index in order],
+                [new_rows[index] for index in order],
+            )
+    return [
+        _build_job_instance(rows, *pair) for pair in zip(batch, new_rows, strict=True)
+    ]
+
+
+def insert_series(rows: QuerySet[Job], series: JobSeries) -> list[Job]:
+    """Atomically insert jobs that differ only in their arguments, and return them with
+    their ids.
+    """
+    shared = _build_new_job_columns(_new_nonce(), series.first)
+    sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
+    jobs: list[Job] = []
+    with _add_sequence_reset_hint(rows), db.write_transaction(rows):
+        for start, end in _split_into_chunk_ranges(sizes):
+            arguments = {
+                "args": series.args[start:end],
+                "kwargs": series.kwargs[start:end],
+            }
+            jobs += _insert_similar_jobs(rows, shared, arguments)
+    return jobs
+
+
+def _insert_similar_jobs(
+    rows: QuerySet[Job], columns: dict[str, Any], arguments: dict[str, list[str]]
+) -> list[Job]:
+    """Insert and return jobs that share `columns` and differ only in their JSON `arguments`."""
+    count, marker = len(arguments["args"]), _build_new_row_marker(rows)
+    shared = columns | marker
+    values_by_column = {
+        name: [value] * count for name, value in shared.items()
+    } | arguments
+    ids = db.insert_rows_from_columns(
+        rows, values_by_column, JSON_ENCODED_COLUMNS
+    ) or _find_inserted_ids(rows, marker, count)
+    per_job = {name: serialization.load_many(arguments[name]) for name in arguments}
+    # Decode a separate copy for each job, so that instances don't share one list.
+    if "limits" in shared:
+        per_job["limits"] = serialization.load_many(
+            [json.dumps(shared["limits"])] * count
+        )
+    return db.build_inserted_instances(rows, shared, per_job | {"id": ids})
+
+
+def _insert_in_chunks(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
+    jobs = []
+    for start, end in _split_into_chunk_ranges(
+        [prepared.json_length for prepared in batch]
+    ):
+        chunk = batch[start:end]
+        new_rows = list(map(partial(_build_new_job_columns, _new_nonce()), chunk))
+        _insert_chunk(rows, new_rows)
+        jobs += [
+            _build_job_instance(rows, *pair)
+            for pair in zip(chunk, new_rows, strict=True)
+        ]
+    return jobs
+
+
+def _insert_in_order(
+    rows: QuerySet[Job], batch: list[PreparedJob], new_rows: list[dict[str, Any]]
+) -> None:
+    for start, end in _split_into_chunk_ranges(
+        [prepared.json_length for prepared in batch]
+    ):
+        _insert_chunk(rows, new_rows[start:end])
+
+
+def _reserve_ids_by_insert(
+    rows: QuerySet[Job], batch: list[PreparedJob], new_rows: list[dict[str, Any]]
+) -> list[int]:
+    """Reserve ids for these jobs by inserting them without dedup ids and rolling back.
+
+    The ids stay unused, because a rollback doesn't rewind the id sequence. This is the
+    fallback for a database role that isn't allowed to call NEXTVAL().
+    """
+    drafts: list[dict[str, Any]] = [
+        columns | {"dedup_id": None} for columns in new_rows
+    ]
+    with transaction.atomic(using=rows.db):
+        _insert_in_order(rows, batch, drafts)
+        transaction.set_rollback(True, using=rows.db)
+    return [draft["id"] for draft in drafts]
+
+
+def _insert_then_set_dedup_ids(
+    rows: QuerySet[Job],
+    batch: list[PreparedJob],
+    new_rows: list[dict[str, Any]],
+    ordered: list[dict[str, Any]],
+) -> None:
+    """Insert jobs without their dedup ids, then set the dedup ids in the order of `ordered`."""
+    for columns in ordered:
+        columns |= {"dedup_id": None, "released_dedup_id": columns["dedup_id"]}
+    _insert_in_order(rows, batch, new_rows)
+    for start in range(0, len(ordered), MAX_ROWS_PER_INSERT):
+        chunk = ordered[start : start + MAX_ROWS_PER_INSERT]
+        db.update_in_order(
+            rows,
+            [columns["id"] for columns in chunk],
+            ["queue", "released_dedup_id"],
+            dedup_id=F("released_dedup_id"),
+            released_dedup_id=None,
+        )
+    for columns in ordered:
+        columns |= {"dedup_id": columns.pop("released_dedup_id")}
+
+
+def _split_into_chunk_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
+    """Split a batch into (start, end) ranges that each fit in one INSERT, given each job's size."""
+    start = total = 0
+    for end, size in enumerate(sizes):
+        if end > start and (
+            end - start == MAX_ROWS_PER_INSERT or total + size > MAX_BYTES_PER_INSERT
+        ):
+            yield start, end
+            start, total = end, 0
+        total += size
+    yield start, len(sizes)
+
+
+def _insert_chunk(rows: QuerySet[Job], new_rows: list[dict[str, Any]]) -> None:
+    if marker := _build_new_row_marker(rows):
+        for columns in new_rows:
+            columns |= marker
+    ids = db.insert_rows(rows, new_rows, JSON_ENCODED_COLUMNS)
+    if ids is None:
+        ids = _find_inserted_ids(rows, marker, len(new_rows))
+    for columns, pk in zip(new_rows, ids, strict=True):
+        columns["id"] = pk
+
+
+def _build_new_row_marker(rows: QuerySet[Job]) -> dict[str, Any]:
+    """Return a unique {column: value} to store in new rows, so that their ids can be queried.
+
+    Some databases report only the first id of a bulk INSERT. The others can't be
+    computed from it, because auto_increment_increment may be any value. Return {} if
+    the database returns all the ids.
+    """
+    return {} if db.bulk_insert_returns_ids(rows) else {"last_token": uuid4()}
+
+
+def _find_inserted_ids(
+    rows: QuerySet[Job], marker: dict[str, Any], count: int
+) -> list[int]:
+    """Return the ids of the rows from the last INSERT. InnoDB assigns them in insertion order."""
+    marked = rows.filter(pk__gte=db.first_inserted_id(rows), **marker)
+    return list(marked.order_by("pk").values_list("pk", flat=True)[:count])
+
+
+def _new_nonce() -> int:
+    # Use `secrets` because a project may seed `random`. A 53-bit integer is exact in
+    # any JSON parser.
+    return secrets.randbits(53)
+
+
+def _build_new_job_columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
+    """Return the column values of a new job, omitting columns that keep their default."""
+    values, texts, dedup = prepared.values, prepared.arguments_json, prepared.dedup
+    columns = {
+        **{name: value for name, value in values.items() if value is not None},
+        "args": texts["args"],
+        "run_at": prepared.run_at
+        or (_cached_database_now(prepared.delay) if prepared.delay else _NOW),
+        "created_at": _NOW,
+        "nonce": nonce,
+    }
+    if values["kwargs"]:
+        columns["kwargs"] = texts["kwargs"]
+    else:
+        del columns["kwargs"]
+    if dedup is not None:
+        columns["dedup_id"], columns["dedup_hold"] = dedup.id, dedup.hold
+        if dedup.ttl is not None:
+            columns["dedup_ttl"] = dedup.window
+            columns["dedup_until"] = _cached_database_now(dedup.window)
+    if values["limits"]:
+        columns["limits"] = prepared.limits
+        columns["blocked"] = Blocked.NOT_BLOCKED_WITH_LIMITS.value
+    if prepared.schedule_columns is not None:
+        columns |= prepared.schedule_columns
+    if prepared.after_group is not None:
+        columns["blocked"] = (
+            Blocked.AWAITS_GROUP_WITH_LIMITS
+            if values["limits"]
+            else Blocked.AWAITS_GROUP
+        ).value
+    if prepared.dependencies is not None:
+        columns["blocked"] = Blocked.AWAITS_JOBS.value
+    if prepared.dispatched_by is not None:
+        columns["dispatched_by"] = prepared.dispatched_by
+    if prepared.timeout is not None:
+        columns["timeout"] = prepared.timeout
+    if prepared.expires is not None:
+        columns["expires_at"] = prepared.expires_at
+    if prepared.trace_context is not None:
+        columns["trace_context"] = prepared.trace_context
+    return columns
+
+
+def _build_job_instance(
+    rows: QuerySet[Job], prepared: PreparedJob, columns: dict[str, Any]
+) -> Job:
+    """Build the Job instance for an inserted row.
+
+    Columns that the database computed are deferred until first access, so that a
+    dispatch needs no second query.
+    """
+    decoded = {name: prepared.values[name] for name in JSON_ENCODED_COLUMNS}
+    return db.build_inserted_instance(rows, columns | decoded)
+
+
+@contextmanager
+def _add_sequence_reset_hint(rows: QuerySet[Job]) -> Iterator[None]:
+    """Add a note on how to reset the id sequence to an IntegrityError caused by a
+    duplicate job id.
+    """
+    try:
+        yield
+    except IntegrityError as error:
+        if db.is_stale_sequence_error(error, rows.model):
+            error.add_note(
+                "The job id sequence is behind the ids in the table, which can happen after a "
+                "restore. 'manage.py sqlsequencereset leasequeue' prints the SQL that fixes it."
+            )
+        raise
+
+
+# Related rows, written in the same transaction as the new jobs
+
+
+def create_group_wait_rows(
+    rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
+) -> None:
+    """Create a GroupWait row for each new job that must wait for a group to finish."""
+    groups = [
+        (job.pk, prepared.after_group)
+        for prepared, job in zip(batch, jobs, strict=True)
+    ]
+    waiting = [(pk, group) for pk, group in groups if group is not None]
+    if waiting:
+        model: type[GroupWait] = db.get_model_from_same_app(rows.model, "GroupWait")
+        model._base_manager.using(rows.db).bulk_create(
+            [model(job_id=pk, group=group) for pk, group in waiting],
+            batch_size=_MAX_GROUP_WAIT_ROWS_PER_INSERT,
+        )
+
+
+def store_expiry_checks(
+    rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
+) -> None:
+    """Schedule an expiry check for each new job that can expire."""
+    pairs = zip(batch, jobs, strict=True)
+    if times := {
+        job.pk: prepared.expires
+        for prepared, job in pairs
+        if prepared.expires is not None
+    }:
+        expiry.schedule_expiry_checks(rows, times)

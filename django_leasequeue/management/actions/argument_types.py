@@ -1,0 +1,85 @@
+"""Check the arguments of `jobs dispatch` against the task's annotations.
+
+Nothing is converted, since "false" or 12.50 could have been meant in several ways.
+"""
+
+import inspect
+from collections.abc import Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from django_leasequeue.tasks.manual import ManualTask, list_values
+from django_leasequeue.tasks.values.annotations import mark_without_annotations
+from django_leasequeue.utils import typed_json
+
+_MAX_LISTED_VALUES = 20
+# How to write a value of each of ManualTask.known_classes.
+_NOTATIONS: dict[type, str] = {
+    str: "a string in double quotes",
+    int: "a whole number such as 7",
+    float: "a number such as 1.5",
+    list: "a list such as [1, 2]",
+    dict: 'an object such as {"a": 7}',
+    Decimal: 'a decimal such as Decimal("1.10")',
+    UUID: 'a UUID such as UUID("8b1f3c52-7d0e-4a69-9c41-5e2f6a7b8c9d")',
+    date: 'a date such as date("2049-01-31")',
+    time: 'a time of day such as time("08:30")',
+    datetime: 'a time such as datetime("2049-01-31T08:30+01:00")',
+    timedelta: 'a duration such as timedelta("PT15M")',
+}
+
+
+def iter_type_errors(
+    task: ManualTask, args: list[Any], kwargs: dict[str, Any]
+) -> Iterator[str]:
+    """Yield a message for each argument that doesn't fit its annotation.
+
+    No message quotes the argument, since the task may redact it.
+    """
+    try:
+        arguments = task.signature.bind_partial(*args, **kwargs).arguments
+    except TypeError:
+        return  # The dispatch reports this, with the signature.
+    for name, value in arguments.items():
+        if expected := _describe_expected(task, task.signature.parameters[name], value):
+            yield f"Argument {name!r} must be {expected}."
+
+
+def _describe_expected(
+    task: ManualTask, parameter: inspect.Parameter, value: Any
+) -> str | None:
+    """Return what to write instead of a value, or None if the value is acceptable."""
+    if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+        return None
+    # `limit: int = None` is a common way to write `int | None`.
+    if value is None and parameter.default is None:
+        return None
+    notations: list[str] = []
+    texts: list[str] = []
+    for choice in task.annotations.get_parameter_choices(parameter.name):
+        if values := list_values(choice):
+            texts += filter(None, (_format(task.to_argument(item)) for item in values))
+        elif (
+            choice.cls not in task.known_classes
+            or type(value) is choice.cls
+            or (type(value) is int and choice.cls is float)
+        ):
+            return None
+        else:
+            notations.append(_NOTATIONS[choice.cls])
+    # Compare texts, since 1 == True, and a member of a str enum equals its value.
+    if _format(value) in texts:
+        return None
+    if len(texts) > _MAX_LISTED_VALUES:
+        texts[_MAX_LISTED_VALUES:] = ["another value of its annotation"]
+    return " or ".join(dict.fromkeys(notations + texts))
+
+
+def _format(value: Any) -> str | None:
+    """Return a value as it is written in --args, or None if it can't be written."""
+    try:
+        return typed_json.dumps(mark_without_annotations(value), ensure_ascii=False)
+    except (TypeError, ValueError):
+        return None

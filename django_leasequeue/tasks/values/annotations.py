@@ -1,0 +1,408 @@
+"""Store and rebuild the tuples and enum members that a task's annotations name.
+
+Such an argument is stored as an AnnotatedValue, such as `Color("red")`. The name in the
+row only chooses among the classes that the annotation names at that position, so a row
+can't cause an import. A list or a string is stored as it is, and arrives as it is,
+whatever its annotation says.
+
+Results are stored as earlier releases store them, with tuples as lists and members of
+str and int enums as their values, because processes of those releases still read them.
+They are rebuilt from the return annotation alone.
+"""
+
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, partial
+from types import NoneType, UnionType
+from typing import Any, ForwardRef, NamedTuple, get_args, get_origin
+
+from django_leasequeue.utils import typed_json, user_code
+from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+
+# The types of enum values that are stored. A member with any other value is stored by name.
+_ENUM_VALUE_TYPES = (NoneType, bool, int, float, str, *typed_json.SCALAR_CLASSES)
+# Generic forms that only add information to their first argument.
+_WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired)
+
+
+class Choice(NamedTuple):
+    """One alternative of an annotation: `list[int] | None` has list and NoneType."""
+
+    cls: type
+    # The annotations in the brackets, and the globals in which to evaluate their strings.
+    arguments: tuple[Any, ...] = ()
+    namespace: dict[str, Any] = {}
+    # For an alternative of a Literal, a tuple with its value.
+    literal: tuple[Any, ...] = ()
+
+
+_ANYTHING = Choice(object)
+# Takes a value whose items are already converted, and the classes that its annotation names.
+_Converter = Callable[[Any, list[type]], Any]
+
+
+class TaskAnnotations:
+    """The annotations of a task's function.
+
+    They are evaluated on first use, when the task's module is completely imported.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], signature: inspect.Signature
+    ) -> None:
+        self._function, self._signature = function, signature
+        self._namespace = _get_namespace(function)
+        self._choices_by_name: dict[str, list[Choice]] = {}
+        self._positional_names = user_code.get_positional_parameter_names(signature)
+        self._keyword_names = {
+            name
+            for name, parameter in signature.parameters.items()
+            if parameter.kind
+            in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+        }
+        self._names_by_kind = {
+            parameter.kind: name for name, parameter in signature.parameters.items()
+        }
+
+    def mark_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Replace the tuples and enum members that the annotations name with AnnotatedValues.
+
+        Arguments that were read from a row have AnnotatedValues already, which are
+        checked. All other values are left for serialization.dump() to accept or reject.
+        """
+        return self._convert_arguments(args, kwargs, _mark_argument)
+
+    def rebuild_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Replace each AnnotatedValue that the annotations name with its tuple or enum member."""
+        return self._convert_arguments(args, kwargs, _rebuild_argument)
+
+    def mark_result(self, value: Any) -> Any:
+        """Replace the named enum members that JSON has no form for with AnnotatedValues."""
+        return _convert(value, self._get_choices("return"), _mark_result)
+
+    def rebuild_result(self, value: Any) -> Any:
+        """Return a stored result with the tuples and enum members of the return annotation."""
+        return _convert(value, self._get_choices("return"), _rebuild_result)
+
+    def get_parameter_choices(self, name: str) -> list[Choice]:
+        """Return the alternatives of a parameter's annotation. An unknown one has `object`."""
+        annotation = self._evaluated_signature.parameters[name].annotation
+        if annotation is inspect.Parameter.empty:
+            return [_ANYTHING]
+        return list(_iter_choices(annotation, self._namespace))
+
+    def _convert_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], converter: _Converter
+    ) -> tuple[list[Any], dict[str, Any]]:
+        def convert(name: str | None, value: Any) -> Any:
+            return _convert(value, self._get_choices(name) if name else [], converter)
+
+        var_positional = self._names_by_kind.get(inspect.Parameter.VAR_POSITIONAL)
+        var_keyword = self._names_by_kind.get(inspect.Parameter.VAR_KEYWORD)
+        names = iter(self._positional_names)
+        return [convert(next(names, var_positional), value) for value in args], {
+            name: convert(name if name in self._keyword_names else var_keyword, value)
+            for name, value in kwargs.items()
+        }
+
+    @cached_property
+    def _evaluated_signature(self) -> inspect.Signature:
+        # On Python 3.14, the task's signature has its annotations as strings, which can't
+        # refer to a class that is local to a function. Prefer the real objects, unless
+        # an annotation uses a name that is imported only under TYPE_CHECKING.
+        try:
+            return inspect.signature(self._function)
+        except Exception:
+            return self._signature
+
+    def _get_choices(self, name: str) -> list[Choice]:
+        if name not in self._choices_by_name:
+            signature = self._evaluated_signature
+            annotation = (
+                signature.return_annotation
+                if name == "return"
+                else signature.parameters[name].annotation
+            )
+            choices = list(_iter_choices(annotation, self._namespace))
+            # Without choices, the value isn't traversed at all.
+            is_needed = _names_tuple_or_enum(choices)
+            self._choices_by_name[name] = choices if is_needed else []
+        return self._choices_by_name[name]
+
+
+def mark_without_annotations(value: Any, depth: int = 0) -> Any:
+    """Replace all tuples and enum members with AnnotatedValues.
+
+    This is for the arguments of a schedule, which are checked once its task is known.
+    """
+    if depth > MAX_NESTING_DEPTH:
+        # Raise at once, because a circular value may branch at every level.
+        raise ValueError(
+            f"The arguments are circular, or nested deeper than {MAX_NESTING_DEPTH} levels."
+        )
+    marked = _map_items(
+        value, lambda _, item: mark_without_annotations(item, depth + 1)
+    )
+    return _mark_argument(marked, [type(marked)])
+
+
+def find_annotated_value(value: Any) -> AnnotatedValue | None:
+    """Return the first AnnotatedValue in a value that was loaded from a row, or None."""
+    # Don't recurse, since another program may have written a very deeply nested value.
+    stack = [value]
+    while stack:
+        item = stack.pop()
+        if type(item) is AnnotatedValue:
+            return item
+        if isinstance(item, list | tuple | dict):
+            stack += reversed(item.values() if isinstance(item, dict) else item)
+    return None
+
+
+# Converting values
+
+
+def _convert(
+    value: Any, choices: list[Choice], converter: _Converter, depth: int = 0
+) -> Any:
+    """Apply the converter to a value and its items, as deep as the annotation describes them."""
+    # A recursive type alias describes a circular value to any depth.
+    if not choices or depth > MAX_NESTING_DEPTH:
+        return value
+
+    def convert_item(key: Any, item: Any) -> Any:
+        item_choices: list[Choice] = []
+        for choice in choices:
+            # With a recursive alias, duplicates would multiply at each level.
+            item_choices += [
+                found
+                for found in _iter_item_choices(choice, key)
+                if found not in item_choices
+            ]
+        return _convert(item, item_choices, converter, depth + 1)
+
+    classes = list(dict.fromkeys(choice.cls for choice in choices))
+    return converter(_map_items(value, convert_item), classes)
+
+
+def _map_items(value: Any, function: Callable[[Any, Any], Any]) -> Any:
+    """Return a copy of a container with `function(key or index, item)` as its items."""
+    value_type = type(value)
+    if value_type is dict:
+        # An integer key must not be mistaken for an index.
+        return {
+            key: function(str(key) if type(key) is int else key, item)
+            for key, item in value.items()
+        }
+    if value_type is list or _is_tuple_class(value_type):
+        items = [function(*pair) for pair in enumerate(value)]
+        return items if value_type is list else _build_tuple(value_type, items)
+    if value_type is AnnotatedValue and type(value.value) is list:
+        items = _map_items(value.value, function)
+        return AnnotatedValue(value.type_name, items, value.is_checked)
+    return value
+
+
+def _mark_argument(value: Any, classes: list[type]) -> Any:
+    if type(value) is AnnotatedValue:
+        rebuilt = _rebuild_argument(value, classes)
+        return value if rebuilt is value else _mark_argument(rebuilt, classes)
+    value_type = type(value)
+    is_tuple = _is_tuple_class(value_type)
+    if not (is_tuple or issubclass(value_type, Enum)):
+        return value
+    name = _get_type_name(value_type)
+    if _find_class(name, classes) is not value_type:
+        return value
+    if is_tuple:
+        stored = list(value)
+    else:
+        stored = value.value if type(value.value) in _ENUM_VALUE_TYPES else value.name
+    return AnnotatedValue(name, stored, is_checked=True)
+
+
+def _rebuild_argument(value: Any, classes: list[type]) -> Any:
+    if type(value) is AnnotatedValue and (cls := _find_class(value.type_name, classes)):
+        with suppress(TypeError, ValueError):
+            return _build(cls, value.value)
+    return value
+
+
+def _mark_result(value: Any, classes: list[type]) -> Any:
+    if issubclass(type(value), Enum) and not isinstance(value, str | int):
+        return _mark_argument(value, classes)
+    return value
+
+
+def _rebuild_result(value: Any, classes: list[type]) -> Any:
+    if type(value) is AnnotatedValue:
+        return _rebuild_argument(value, classes)
+    # With `-> list[int] | tuple[int, ...]`, a list may be what the task returned.
+    if any(cls in type(value).__mro__ or cls in _get_abcs(value) for cls in classes):
+        return value
+    candidates = []
+    for cls in classes:
+        if _is_tuple_class(cls) or (
+            issubclass(cls, Enum) and issubclass(cls, type(value))
+        ):
+            with suppress(TypeError, ValueError):
+                candidates.append(_build(cls, value))
+    # If several classes fit, the row doesn't tell which of them the task returned.
+    return candidates[0] if len(candidates) == 1 else value
+
+
+def _get_abcs(value: Any) -> tuple[type, ...]:
+    """Return the abstract classes that describe a list or a string."""
+    return Sequence.__mro__ if isinstance(value, list | str) else ()
+
+
+def _build(cls: type, stored: Any) -> Any:
+    """Return the tuple or enum member for a stored value, or raise TypeError or ValueError."""
+    if issubclass(cls, Enum):
+        member = cls.__members__.get(stored) if type(stored) is str else None
+        if member is not None and type(member.value) not in _ENUM_VALUE_TYPES:
+            return member
+        return cls(stored)
+    if type(stored) is not list:
+        raise TypeError("A tuple is stored as a list.")
+    return _build_tuple(cls, stored)
+
+
+def _build_tuple(cls: Any, items: list[Any]) -> Any:
+    return tuple(items) if cls is tuple else cls._make(items)
+
+
+def _is_tuple_class(cls: type) -> bool:
+    """Return whether the class is tuple or a named tuple."""
+    return cls is tuple or (
+        issubclass(cls, tuple) and hasattr(cls, "_make") and not issubclass(cls, Enum)
+    )
+
+
+def _get_type_name(cls: type) -> str:
+    # The module is left out, so that a class can be moved while its jobs are pending.
+    return cls.__qualname__.rpartition("<locals>.")[2]
+
+
+def _find_class(name: str, classes: list[type]) -> type | None:
+    """Return the tuple or enum class with this name, or None unless there is exactly one."""
+    matches = [
+        cls
+        for cls in classes
+        if _get_type_name(cls) == name
+        and (_is_tuple_class(cls) or issubclass(cls, Enum))
+    ]
+    is_found = len(matches) == 1 and typed_json.is_valid_type_name(name)
+    return matches[0] if is_found else None
+
+
+# Reading annotations
+
+
+def _iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[Choice]:
+    """Yield the alternatives of an annotation, looking through unions, aliases and strings."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if isinstance(annotation, str | ForwardRef):
+        text = annotation if isinstance(annotation, str) else annotation.__forward_arg__
+        yield from _iter_choices(_evaluate(text, namespace), namespace)
+    elif origin is typing.Union or origin is UnionType:
+        for argument in arguments:
+            yield from _iter_choices(argument, namespace)
+    elif origin in _WRAPPERS:
+        yield from _iter_choices(arguments[0], namespace)
+    elif origin is typing.Literal:
+        yield from (Choice(type(value), literal=(value,)) for value in arguments)
+    elif isinstance(annotation, typing.NewType):
+        yield from _iter_choices(annotation.__supertype__, namespace)
+    elif type(alias := origin or annotation).__name__ == "TypeAliasType":
+        # The value of a `type` statement is evaluated on access, which can fail.
+        with suppress(Exception):
+            yield from _iter_choices(alias.__value__, _get_namespace(alias))
+    elif annotation is None:
+        yield Choice(NoneType)
+    elif isinstance(cls := origin or annotation, type) and cls is not Any:
+        yield Choice(cls, arguments, namespace)
+    else:
+        yield _ANYTHING
+
+
+def _iter_item_choices(choice: Choice, key: Any) -> Iterator[Choice]:
+    """Yield the alternatives for a container's item with this index or dict key."""
+    cls, arguments, namespace, _ = choice
+    is_index = type(key) is int
+    if typing.is_typeddict(cls) or (_is_tuple_class(cls) and cls is not tuple):
+        name: Any = dict(enumerate(getattr(cls, "_fields", ()))).get(key, key)
+        annotation = _get_field_annotations(cls).get(name, Any)
+        yield from _iter_choices(annotation, _get_namespace(cls))
+    elif cls is tuple and is_index:
+        if not arguments:
+            # The items of a bare `tuple` may be anything, including tuples.
+            yield from (choice, _ANYTHING)
+        elif arguments[-1] is Ellipsis or key < len(arguments):
+            index = 0 if arguments[-1] is Ellipsis else key
+            yield from _iter_choices(arguments[index], namespace)
+    elif issubclass(cls, Iterable) and len(arguments) == (1 if is_index else 2):
+        yield from _iter_choices(arguments[-1], namespace)
+
+
+def _names_tuple_or_enum(choices: list[Choice]) -> bool:
+    """Return whether an annotation names a tuple or an enum at any depth."""
+    stack, seen = list(choices), set()
+    while stack:
+        cls, arguments, namespace, _ = stack.pop()
+        if issubclass(cls, tuple | Enum):
+            return True
+        if (key := (cls, repr(arguments))) in seen:  # A type alias may be recursive.
+            continue
+        seen.add(key)
+        if typing.is_typeddict(cls):
+            arguments = tuple(_get_field_annotations(cls).values())
+            namespace = _get_namespace(cls)
+        for argument in arguments:
+            stack += _iter_choices(argument, namespace)
+    return False
+
+
+def _get_field_annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations of a TypedDict or a named tuple, including inherited ones."""
+    annotations: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        annotations |= user_code.get_class_annotations(base)
+    return annotations
+
+
+def _evaluate(text: str, namespace: dict[str, Any]) -> Any:
+    """Evaluate an annotation from the task's source code. An invalid one counts as Any.
+
+    Unlike typing.get_type_hints(), this tolerates names that are imported only under
+    TYPE_CHECKING, so that the rest of the annotation still applies.
+    """
+    missing: dict[str, Any] = {}
+    while True:
+        try:
+            return eval(text, namespace, missing)
+        except NameError as error:
+            if error.name is None or error.name in missing:
+                return Any
+            missing[error.name] = Any
+        except Exception:
+            return Any
+
+
+def _get_namespace(owner: Any) -> dict[str, Any]:
+    """Return the globals of the module that defines a function, class or callable object."""
+    owner = inspect.unwrap(owner)
+    if isinstance(owner, partial):
+        return _get_namespace(owner.func)
+    if inspect.isfunction(owner):
+        return owner.__globals__
+    module = sys.modules.get(getattr(owner, "__module__", ""))
+    return vars(module) if module else {}

@@ -1,0 +1,76 @@
+"""Convert a task's arguments and result between their real values and their stored form.
+
+Tasks of django.tasks keep Django's rules, and so take and return only plain JSON.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.annotations import (
+    TaskAnnotations,
+    find_annotated_value,
+)
+
+if TYPE_CHECKING:
+    from django_leasequeue.tasks.options import TaskOptions
+
+
+def dump_typed_arguments(
+    task: TaskOptions,
+    args: list[Any],
+    kwargs: dict[str, Any],
+    max_bytes: int,
+    annotations: TaskAnnotations | None = None,
+) -> tuple[str, str]:
+    """Return the texts to store for args and kwargs. Raise the errors of serialization.dump()."""
+    if task.framework_adapter is None:
+        # Most arguments have no tuples or enums, and are stored without reading annotations.
+        with suppress(TypeError):
+            return _dump(task, args, kwargs, max_bytes)
+        args, kwargs = (annotations or task.annotations).mark_arguments(args, kwargs)
+    return _dump(task, args, kwargs, max_bytes)
+
+
+def _dump(
+    task: TaskOptions, args: list[Any], kwargs: dict[str, Any], max_bytes: int
+) -> tuple[str, str]:
+    typed, names = task.framework_adapter is None, task.positional_parameter_names
+    return (
+        serialization.dump(
+            args, label="args", max_bytes=max_bytes, names=names, typed=typed
+        ),
+        serialization.dump(kwargs, label="kwargs", max_bytes=max_bytes, typed=typed)
+        if kwargs
+        else "{}",
+    )
+
+
+def rebuild_arguments(task: TaskOptions, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    """Return stored arguments as the task receives them, with their tuples and enum members.
+
+    Raise TypeError if the task's annotations no longer name one of them.
+    """
+    if find_annotated_value([args, kwargs]) is None:
+        return args, kwargs
+    args, kwargs = task.annotations.rebuild_arguments(args, kwargs)
+    if unknown := find_annotated_value([args, kwargs]):
+        raise TypeError(
+            f"An argument of {task.name} is stored as {unknown.type_name}(...), which is not "
+            "a tuple or an enum member that the parameter's annotation names."
+        )
+    return args, kwargs
+
+
+def may_have_annotated_values(args_text: str, kwargs_text: str) -> bool:
+    """Return False if stored arguments certainly don't need rebuild_arguments()."""
+    return "(" in args_text or "(" in kwargs_text
+
+
+def rebuild_result(task: TaskOptions | None, result: Any) -> Any:
+    """Return a stored result with the tuples and enum members of the task's return annotation."""
+    if result is None or task is None or task.framework_adapter is not None:
+        return result
+    return task.annotations.rebuild_result(result)

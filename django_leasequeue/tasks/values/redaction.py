@@ -1,0 +1,415 @@
+"""Hide sensitive job arguments and results, as configured by the task option `redact`.
+
+The job's row keeps the real values, since the task needs them. They are replaced when
+the job is displayed. Error messages may quote an argument, so hidden values are removed
+from errors before they are stored.
+"""
+
+import html
+import inspect
+import json
+from base64 import b64encode, urlsafe_b64encode
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import date, time
+from enum import Enum
+from typing import Any
+from urllib.parse import quote
+from uuid import UUID
+
+from django.utils.functional import Promise
+from django.utils.translation import gettext_lazy
+
+from django_leasequeue.fields import decode_json_column
+from django_leasequeue.utils import typed_json, user_code
+
+# The placeholder that is displayed instead of a hidden value.
+REDACTED_PLACEHOLDER = "[hidden]"
+# The name to list in the `redact` option to hide the task's result. Since "return" is a
+# Python keyword, no parameter can have this name.
+REDACT_RESULT_KEY = "return"
+# The minimum length of a sensitive value that is removed from error messages. Shorter
+# values would match unrelated text.
+MIN_SECRET_LENGTH = 4
+# The characters that libraries leave unencoded in a form value, a path, a query string
+# and a whole URL.
+_SAFE_URL_CHARACTERS = ("", "/", "/?:@!$'()*,", "/?:@!$'()*,;=&+#%[]")
+
+# The `redact` option: parameter names, or a function that takes a name and a value and
+# returns the value to display.
+RedactOption = tuple[str, ...] | Callable[[str, Any], Any]
+
+
+def normalize_redact_option(
+    task: str, value: Any, signature: inspect.Signature
+) -> RedactOption | None:
+    """Validate and normalize the `redact` option. Return None if nothing is hidden.
+
+    Raises TypeError for a value of the wrong type, and ValueError for a name that isn't
+    a parameter.
+    """
+    if value is None:
+        return None
+    if callable(value):
+        _check_redact_function(task, value)
+        function: RedactOption = value
+        return function
+    names = (value,) if isinstance(value, str) else value
+    if not isinstance(names, Iterable) or isinstance(names, Mapping | bytes):
+        raise TypeError(_invalid_redact_message(task, value))
+    names = tuple(names)
+    if not all(isinstance(name, str) for name in names):
+        raise TypeError(_invalid_redact_message(task, value))
+    valid_names = {*signature.parameters, REDACT_RESULT_KEY}
+    kinds = {parameter.kind for parameter in signature.parameters.values()}
+    for name in names:
+        # Reject comma-separated names such as "a,b". For a task that takes **kwargs,
+        # the string would otherwise be accepted as one name and hide nothing.
+        if "," in name:
+            suggestion = [part.strip() for part in name.split(",")]
+            raise ValueError(
+                f"redact of {task!r} takes a list for several names: {suggestion}, not {name!r}."
+            )
+        if name not in valid_names and inspect.Parameter.VAR_KEYWORD not in kinds:
+            raise ValueError(
+                f"redact of {task!r} names {name!r}, which is not one of its parameters: "
+                f"{', '.join(sorted(valid_names))}."
+            )
+    return names or None
+
+
+def _check_redact_function(task: str, function: Callable[..., Any]) -> None:
+    try:
+        user_code.get_signature(function).bind("name", None)
+    except ValueError:
+        pass  # Some functions implemented in C have no signature.
+    except TypeError as error:
+        raise TypeError(
+            f"redact of {task!r} is called with the name and the value of an argument. "
+            f"{function!r} does not accept them: {error}."
+        ) from None
+
+
+def _invalid_redact_message(task: str, value: Any) -> str:
+    return (
+        f"redact of {task!r} takes names of parameters, such as ['password'], or a function "
+        f"of a name and a value, not {value!r}."
+    )
+
+
+class Secrets:
+    """The strings to remove from a job's messages. Any thread may use this object."""
+
+    def __init__(self) -> None:
+        # A string's encodings take up to fifty times its memory. So the string waits in
+        # `_unencoded` until a message is long enough to contain it. Both keys are lengths.
+        self._unencoded: dict[int, set[str]] = {}
+        self._by_length: dict[int, set[str]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._unencoded)
+
+    def add(self, value: Any, shown: Any) -> None:
+        """Add the parts of a value that `shown`, its redacted form, leaves out."""
+        # Don't compare with !=, which raises for Decimal("sNaN").
+        if shown is not value:
+            for text in set(_iter_string_forms(value)) - set(_iter_string_forms(shown)):
+                self._unencoded.setdefault(len(text), set()).add(text)
+
+    def remove_from(self, text: str) -> str:
+        """Return the text with each secret replaced by the placeholder."""
+        for length, waiting in self._unencoded.copy().items():
+            for secret in waiting.copy() if length <= len(text) else ():
+                for form in _iter_encodings(secret):
+                    self._by_length.setdefault(len(form), set()).add(form)
+                # Discard the secret last, so that another thread can't miss it.
+                waiting.discard(secret)
+        # Replace the longest strings first, since they may contain shorter ones.
+        for length in sorted(self._by_length, reverse=True):
+            secrets, starts = self._by_length[length], range(len(text) - length + 1)
+            # A job with thousands of steps must not search each log line for every result.
+            if len(secrets) > len(starts):
+                secrets = secrets & {text[start : start + length] for start in starts}
+            for secret in sorted(secrets):
+                text = text.replace(secret, REDACTED_PLACEHOLDER)
+        return text
+
+
+class Redaction:
+    """Applies a task's `redact` option to job data.
+
+    If `redact` is None, everything is hidden, and `reason` tells the operator why.
+    """
+
+    def __init__(
+        self,
+        redact: RedactOption | None,
+        signature: inspect.Signature | None = None,
+        reason: Promise | None = None,
+    ) -> None:
+        self._redact_option, self._signature, self.reason = redact, signature, reason
+        self._argument_secrets = Secrets()
+        parameters = list(signature.parameters.values()) if signature else []
+        self._positional_parameter_names = (
+            user_code.get_positional_parameter_names(signature) if signature else []
+        )
+        self._parameter_names_by_kind = {
+            parameter.kind: parameter.name for parameter in parameters
+        }
+
+    def for_arguments(self, args: Any, kwargs: Any) -> "Redaction":
+        """Return the redaction for a job or a schedule with these stored arguments."""
+        if self._signature is None:
+            return self
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError:
+            # A secret may have another name or position than it has in today's code.
+            return _REDACT_OUTDATED
+        redaction = Redaction(self._redact_option, self._signature)
+        self.add_arguments(redaction._argument_secrets, args, kwargs)
+        return redaction
+
+    def redact_columns(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a copy of a job's column values with the arguments and result redacted."""
+        return {
+            name: self._redact_column(name, value) for name, value in values.items()
+        }
+
+    def hides(self, name: str, value: Any) -> bool:
+        """Return whether this value of a parameter is hidden, entirely or in part."""
+        return self._redact_value(name, value) is not value
+
+    def always_hides(self, name: str) -> bool:
+        """Return whether every value of a parameter is hidden."""
+        return isinstance(self._redact_option, tuple) and self.may_hide(name)
+
+    def may_hide(self, name: str) -> bool:
+        """Return whether some value of a parameter may be hidden."""
+        is_list_of_names = isinstance(self._redact_option, tuple)
+        return not is_list_of_names or self._is_sensitive_parameter(name)
+
+    def redact_result(self, value: Any) -> Any:
+        """Return the redacted result of a job or a step.
+
+        After for_arguments(), a result that quotes a hidden argument is hidden too.
+        """
+        if value is None:
+            return None
+        shown = self._redact_value(REDACT_RESULT_KEY, value)
+        if self._argument_secrets:
+            text = repr(shown)
+            if self._argument_secrets.remove_from(text) != text:
+                return REDACTED_PLACEHOLDER
+        return shown
+
+    def redact_result_json(self, result_json: str, is_complete: bool) -> str:
+        """Redact a result that is given as a JSON string, which may have been truncated.
+
+        A truncated result is hidden entirely if a `redact` function needs the complete
+        value, or if the text could end in the middle of a hidden argument.
+        """
+        if self.always_hides(REDACT_RESULT_KEY):
+            return REDACTED_PLACEHOLDER
+        if not self.may_hide(REDACT_RESULT_KEY) and not self._argument_secrets:
+            return result_json
+        redacted = (
+            self.redact_result(decode_json_column(result_json))
+            if is_complete
+            else REDACTED_PLACEHOLDER
+        )
+        return (
+            REDACTED_PLACEHOLDER
+            if redacted == REDACTED_PLACEHOLDER
+            else typed_json.dumps(redacted)
+        )
+
+    def add_arguments(
+        self,
+        secrets: Secrets,
+        args: Any,
+        kwargs: Any,
+        rebuilt: tuple[Any, Any] | None = None,
+    ) -> None:
+        """Add a job's hidden arguments to `secrets`.
+
+        `rebuilt` is (args, kwargs) as the task receives them. A message may quote an
+        enum member by its name, which the stored arguments don't have.
+        """
+        for (name, value), (_, received) in zip(
+            self._get_named_arguments(args, kwargs),
+            self._get_named_arguments(*rebuilt or (args, kwargs)),
+            strict=True,
+        ):
+            if (shown := self._redact_value(name, value)) is not value:
+                secrets.add([value, received], shown)
+
+    def _redact_column(self, column: str, value: Any) -> Any:
+        if value is None:
+            return None
+        if column in ("args", "next_args"):
+            if not isinstance(value, list):
+                return REDACTED_PLACEHOLDER
+            return [
+                self._redact_value(*item)
+                for item in self._iter_named_positional_args(value)
+            ]
+        if column in ("kwargs", "next_kwargs"):
+            if not isinstance(value, dict):
+                return REDACTED_PLACEHOLDER
+            return {
+                name: self._redact_value(name, item) for name, item in value.items()
+            }
+        if column == "progress" and isinstance(value, dict) and "data" in value:
+            # Nothing is known about the data's structure, and it may quote an argument.
+            return {**value, "data": REDACTED_PLACEHOLDER}
+        return self.redact_result(value) if column == "result" else value
+
+    def _iter_named_positional_args(self, args: Any) -> Iterator[tuple[str, Any]]:
+        var_positional_name = self._parameter_names_by_kind.get(
+            inspect.Parameter.VAR_POSITIONAL, ""
+        )
+        for index, value in enumerate(args if isinstance(args, list) else ()):
+            has_parameter = index < len(self._positional_parameter_names)
+            yield (
+                self._positional_parameter_names[index]
+                if has_parameter
+                else var_positional_name,
+                value,
+            )
+
+    def _get_named_arguments(self, args: Any, kwargs: Any) -> list[tuple[str, Any]]:
+        keyword_items = kwargs.items() if isinstance(kwargs, dict) else ()
+        return [*self._iter_named_positional_args(args), *keyword_items]
+
+    def _redact_value(self, name: str, value: Any) -> Any:
+        if (
+            self._redact_option is None or not name
+        ):  # The name is empty if the argument matches no parameter.
+            return REDACTED_PLACEHOLDER
+        if isinstance(self._redact_option, tuple):
+            return REDACTED_PLACEHOLDER if self._is_sensitive_parameter(name) else value
+        try:
+            redacted = self._redact_option(name, value)
+            typed_json.dumps(redacted)
+        except Exception:
+            return REDACTED_PLACEHOLDER
+        return redacted
+
+    def _is_sensitive_parameter(self, name: str) -> bool:
+        assert isinstance(self._redact_option, tuple)
+        if name in self._redact_option:
+            return True
+        # If `redact` lists the task's **kwargs parameter, hide every keyword argument
+        # that the parameter collects.
+        var_keyword_name = self._parameter_names_by_kind.get(
+            inspect.Parameter.VAR_KEYWORD
+        )
+        is_extra_keyword = name not in (
+            *self._parameter_names_by_kind.values(),
+            *self._positional_parameter_names,
+            REDACT_RESULT_KEY,
+        )
+        return is_extra_keyword and var_keyword_name in self._redact_option
+
+
+REDACT_ALL = Redaction(
+    None,
+    reason=gettext_lazy(
+        "Arguments and results are hidden, because this process can't import the task to "
+        "see which values it redacts. You can read them in manage.py shell."
+    ),
+)
+_REDACT_OUTDATED = Redaction(
+    None,
+    reason=gettext_lazy(
+        "Arguments and results are hidden, because the task redacts values, and the "
+        "arguments no longer fit its parameters. You can read them in manage.py shell."
+    ),
+)
+
+
+def hide_defaults(
+    signature: inspect.Signature, redaction: Redaction | None
+) -> inspect.Signature:
+    """Return a copy of the signature for display, with each sensitive default replaced."""
+    if redaction is None:
+        return signature
+    return signature.replace(
+        parameters=[
+            parameter.replace(default=REDACTED_PLACEHOLDER)
+            if parameter.default is not parameter.empty
+            and parameter.default is not None
+            and redaction.hides(name, parameter.default)
+            else parameter
+            for name, parameter in signature.parameters.items()
+        ]
+    )
+
+
+def get_arguments_by_name(
+    signature: inspect.Signature | None, args: Any, kwargs: Any
+) -> dict[str, Any] | None:
+    """Map the arguments to their parameter names. Return None if they don't match the signature.
+
+    Extra positional arguments are listed under "*args", and extra keyword arguments
+    appear under their own names. Default values aren't included.
+    """
+    if signature is None or not isinstance(args, list) or not isinstance(kwargs, dict):
+        return None
+    try:
+        bound = signature.bind_partial(*args, **kwargs).arguments
+    except TypeError:
+        return None
+    by_name: dict[str, Any] = {}
+    for name, value in bound.items():
+        kind = signature.parameters[name].kind
+        if kind is inspect.Parameter.VAR_POSITIONAL:
+            by_name[f"*{name}"] = list(value)
+        elif kind is inspect.Parameter.VAR_KEYWORD:
+            by_name.update(value)
+        else:
+            by_name[name] = value
+    return by_name
+
+
+def _iter_string_forms(value: Any) -> Iterator[str]:
+    """Yield the text of each string, number and typed value that is nested in a secret."""
+    if isinstance(value, typed_json.AnnotatedValue):
+        yield from _iter_string_forms(value.value)
+        return
+    if isinstance(value, Enum):
+        yield from (repr(value), *_iter_string_forms(value.name))
+    elif isinstance(value, typed_json.SCALAR_CLASSES):
+        yield repr(value)
+        if isinstance(value, UUID):
+            yield value.hex  # Databases without a UUID type quote this form.
+        elif isinstance(value, date | time):
+            yield value.isoformat()
+    if isinstance(value, dict | list | tuple):
+        for item in value:
+            # Include dict keys, since a KeyError's message quotes the key.
+            yield from _iter_string_forms(item)
+            if isinstance(value, dict):
+                yield from _iter_string_forms(value[item])
+        return
+    text = "" if value is None or isinstance(value, bool) else str(value)
+    if len(text) >= MIN_SECRET_LENGTH:
+        yield text
+
+
+def _iter_encodings(text: str) -> Iterator[str]:
+    """Yield a string as it appears in plain text, Base64, repr(), JSON, HTML and URLs."""
+    yield text
+    data = text.encode(errors="surrogatepass")
+    for encode in (b64encode, urlsafe_b64encode):
+        yield encode(data).decode().rstrip("=")
+    if data.isalnum():
+        return
+    # repr() escapes an apostrophe only if the whole message has both kinds of quotes.
+    yield from (repr(text)[1:-1], repr(f'"{text}')[2:-1], repr(data)[2:-1])
+    yield from (json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1])
+    yield from (html.escape(text), html.escape(text, quote=False))
+    for encoded in {quote(data, safe) for safe in _SAFE_URL_CHARACTERS}:
+        for form in {encoded, encoded.replace("%20", "+")}:
+            # A URL inside another one, as in `?next=`, is encoded twice.
+            yield from (form, quote(form, safe=""))

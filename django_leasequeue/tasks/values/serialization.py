@@ -1,0 +1,505 @@
+"""Serialize arguments and results as JSON that every database can store and every worker can read.
+
+Any value that dump() accepts is returned by load() with the same value and type. The
+supported types are None, bool, int, float, str, list, and dict with str keys.
+Subclasses are rejected, because they would be loaded as their base class. The one
+exception is SafeString, which is loaded as str: rendering a template returns one, and
+`str()` doesn't convert it to a plain string.
+
+Arguments and results may also hold UUIDs, decimals, dates, times and durations, which
+are written as typed JSON (typed_json.py). For tuples and enums, see annotations.py.
+
+Results are converted where that loses no data, for example from a tuple to a list,
+because the task has already done its work by the time its result could be rejected.
+"""
+
+import datetime
+import json
+import math
+import sys
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Iterator, Sequence, Set
+from dataclasses import is_dataclass
+from decimal import Decimal
+from enum import Enum
+from json.encoder import encode_basestring_ascii as _quoted
+from pathlib import PurePath
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import Manager, Model, QuerySet
+from django.http import HttpRequest
+from django.utils.functional import LazyObject, Promise
+from django.utils.safestring import SafeString
+
+from django_leasequeue.utils import typed_json
+from django_leasequeue.utils.storable_text import find_unstorable_character
+from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+
+# Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
+# their size checked first, because a list that repeats one long string is small in
+# memory but huge as JSON.
+MAX_FAST_PATH_ITEMS = 100
+MAX_FAST_PATH_STRING_LENGTH = 10_000
+# The maximum number of digits in an integer. By default Python refuses to parse more,
+# so a worker could fail even if this process has raised its own limit.
+MAX_INTEGER_DIGITS = sys.int_info.default_max_str_digits
+_INTEGER_MAGNITUDE_LIMIT = 10**MAX_INTEGER_DIGITS
+
+
+def dump(
+    value: Any,
+    *,
+    label: str,
+    max_bytes: int,
+    names: Sequence[str] = (),
+    integers: range | None = None,
+    convert: bool = False,
+    typed: bool = False,
+    keys: bool = False,
+) -> str:
+    """Serialize a value as compact ASCII JSON, preserving the order of keys.
+
+    - `label` names the value in error messages: "kwargs" gives "kwargs.order[2].id".
+    - `names` lists the parameter names if the value is a list of positional arguments.
+    - `integers` is the range of accepted integers, which must cover signed 64-bit
+      values. By default there is no range.
+    - `convert` also accepts the classes that _get_json_type() maps to a JSON type.
+    - `keys` also accepts the dict keys that stringify_keys() converts.
+    - `typed` also accepts the values of typed JSON, such as UUIDs.
+
+    Raises TypeError for an unsupported type. Raises ValueError for a value that some
+    database or worker would reject: NaN, infinities, NUL, lone surrogates, integers
+    with more than MAX_INTEGER_DIGITS digits, nesting deeper than MAX_NESTING_DEPTH, or
+    JSON longer than `max_bytes`.
+    """
+    text = try_dump_flat(value)
+    if text is None:
+        _validate_json_value(
+            value, label, max_bytes, names, integers, convert, typed, keys
+        )
+        try:
+            text = _encode(value, keys)
+        except ValueError as error:
+            # An integer has more digits than this process allows; see
+            # sys.set_int_max_str_digits().
+            raise ValueError(f"{label}: {error}") from None
+    if len(text) > max_bytes:
+        raise _too_large_error(label, max_bytes)
+    return text
+
+
+def load(text: str) -> Any:
+    """Deserialize plain or typed JSON. Raise ValueError if it is invalid."""
+    try:
+        try:
+            # raw_decode() is twice as fast as decode(), but doesn't skip surrounding whitespace.
+            value, end = _json_decoder.raw_decode(text)
+            if end == len(text):
+                return value
+        except ValueError:
+            pass
+        return typed_json.loads(text, parse_constant=_reject_nan_and_infinity)
+    except RecursionError:
+        raise ValueError("The JSON text is nested too deeply.") from None
+
+
+def load_many(texts: Sequence[str]) -> list[Any]:
+    """Deserialize several strings from dump() in one call, which is much faster than one by one."""
+    return load(f"[{','.join(texts)}]")
+
+
+def try_dump_result(
+    value: Any, max_bytes: int, mark_enums: Callable[[Any], Any] | None = None
+) -> tuple[str | None, str | None]:
+    """Return (JSON, None) for a task's return value, or (None, reason) if it can't be stored.
+
+    If the value has an unsupported type, `mark_enums(value)` is tried instead.
+    """
+    try:
+        text = dump(
+            value,
+            label="result",
+            max_bytes=max_bytes,
+            convert=True,
+            typed=True,
+            keys=True,
+        )
+        return text, None
+    except (TypeError, ValueError) as error:
+        if mark_enums is not None and isinstance(error, TypeError):
+            return try_dump_result(mark_enums(value), max_bytes)
+        return None, str(error)
+
+
+def to_plain_json(text: str) -> str:
+    """Convert a text from dump() to valid JSON, in which Decimal("1.10") is "1.10"."""
+    return _encode_json(typed_json.strip_types(load(text))) if "(" in text else text
+
+
+def stringify_keys(value: Any) -> Any:
+    """Return a copy whose dicts have strings as keys. Raise ValueError if two keys collide."""
+    if isinstance(value, list | tuple):
+        return [stringify_keys(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    copy = {_stringify_key(key): stringify_keys(item) for key, item in value.items()}
+    if len(copy) < len(value):
+        raise ValueError("Two keys are the same string in JSON.")
+    return copy
+
+
+def _stringify_key(key: Any) -> str:
+    if isinstance(key, str):
+        return key
+    return typed_json.format_scalar(key) or json.dumps(key)
+
+
+def _encode(value: Any, keys: bool) -> str:
+    try:
+        return _encode_json(value)
+    except TypeError:
+        # The json module converts a number that is a key, but not a UUID or a date.
+        value = stringify_keys(value) if keys else value
+        return typed_json.dumps(value, separators=(",", ":"))
+
+
+def _reject_nan_and_infinity(name: str) -> None:
+    raise ValueError(f"The text holds {name}, which is not valid in JSON.")
+
+
+_encode_json = json.JSONEncoder(
+    ensure_ascii=True, check_circular=False, allow_nan=False, separators=(",", ":")
+).encode
+_json_decoder = json.JSONDecoder(parse_constant=_reject_nan_and_infinity)
+
+
+# Full validation of arbitrary values
+
+
+class _JsonPath(NamedTuple):
+    """Where a value is located in a nested structure, for use in error messages.
+
+    `key` is its dict key or list index, and `parent` is the location of that dict or
+    list.
+    """
+
+    parent: "_JsonPath | None"
+    key: str | int | None
+    container_id: int  # The value's id(), to detect cycles.
+    depth: int
+
+
+_JSON_SCALAR_TYPES = frozenset({type(None), bool, int, float, str, SafeString})
+# A value awaiting validation: (value, path of its container, key in that container).
+_ValueToValidate = tuple[Any, _JsonPath | None, str | int | None]
+
+
+def _validate_json_value(
+    root: Any,
+    label: str,
+    max_bytes: int,
+    names: Sequence[str],
+    integers: range | None,
+    convert: bool,
+    typed: bool,
+    keys: bool,
+) -> None:
+    """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
+    # Use a loop rather than recursion, so that very deep nesting gets a clear error
+    # message. Keep a running minimum of the JSON's length in `size`, in order to reject
+    # an oversized value early. A value that repeats the same list many times is small
+    # in memory, but would expand to an enormous string.
+    size = 0
+    stack: list[_ValueToValidate] = [(root, None, None)]
+    while stack:
+        value, parent, key = stack.pop()
+        value_type = _get_json_type(type(value)) if convert else type(value)
+        try:
+            if value_type is list or value_type is dict:
+                path_node = _JsonPath(
+                    parent, key, id(value), parent.depth + 1 if parent else 1
+                )
+                if path_node.depth > MAX_NESTING_DEPTH:
+                    raise ValueError(_too_deep_message(path_node))
+                size += (
+                    2
+                    if value_type is list
+                    else _check_keys(value, convert, typed, keys)
+                )
+                stack += _iter_children(value, path_node)
+            elif not typed or value_type in _JSON_SCALAR_TYPES:
+                size += _check_scalar(value, value_type, integers)
+            elif value_type is AnnotatedValue and value.is_checked:
+                stack.append((value.value, parent, key))
+            else:
+                size += _check_typed_scalar(value, is_argument=not convert)
+        except (TypeError, ValueError) as error:
+            location = _format_path(_JsonPath(parent, key, 0, 0), label, names)
+            raise type(error)(f"{location} {error}") from None
+        if size > max_bytes:
+            raise _too_large_error(label, max_bytes)
+
+
+def _get_json_type(value_type: type) -> type:
+    """Return the plain type to encode a class as, such as list for a tuple.
+
+    Other classes are returned unchanged. That includes subclasses such as QueryDict or
+    a form's ErrorList, which would lose data as a plain dict or list.
+    """
+    if value_type is tuple or (
+        issubclass(value_type, tuple) and hasattr(value_type, "_fields")
+    ):
+        return list
+    if value_type is OrderedDict or value_type is defaultdict or value_type is Counter:
+        return dict
+    if Enum in value_type.__mro__ and issubclass(value_type, (str, int)):
+        return str if issubclass(value_type, str) else int
+    return value_type
+
+
+def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
+    """Validate a value that isn't a list or dict, and return its minimum length as JSON.
+
+    Error messages have no subject ("is nan, ..."), because the caller prepends the
+    value's location ("kwargs.price").
+    """
+    if value_type is str or value_type is SafeString:
+        bad_char = find_unstorable_character(value)
+        if bad_char:
+            raise ValueError(f"holds {bad_char}, which some databases can't store.")
+        return len(value) + 2
+    if value_type is int:
+        if not -_INTEGER_MAGNITUDE_LIMIT < value < _INTEGER_MAGNITUDE_LIMIT:
+            raise ValueError(f"is a number of more than {MAX_INTEGER_DIGITS:,} digits.")
+        if integers is not None and value not in integers:
+            raise ValueError(
+                "is an integer that some databases can't store in JSON: pass it as a string."
+            )
+    elif value_type is float:
+        if not math.isfinite(value):
+            raise ValueError(f"is {value}, which is not valid in JSON.")
+    elif value is not None and value_type is not bool:
+        raise TypeError(
+            f"is {describe_type(value_type)}: {get_conversion_hint(value_type)}."
+        )
+    return 1
+
+
+def _check_typed_scalar(value: Any, is_argument: bool) -> int:
+    """Validate a value that plain JSON has no type for, and return its minimum length."""
+    value_type = type(value)
+    if (text := typed_json.format_scalar(value)) is not None:
+        return len(text)
+    if value_type is AnnotatedValue:
+        raise TypeError(
+            f"is written as {value.type_name}(...), which is not a tuple or an enum member "
+            "that the task's annotation names."
+        )
+    hint = get_conversion_hint(value_type)
+    if hint is _DEFAULT_CONVERSION_HINT:
+        hint = _DEFAULT_TYPED_CONVERSION_HINT
+    elif is_argument and issubclass(value_type, Enum | tuple):
+        hint = f"name {value_type.__name__} in the parameter's annotation, or {hint}"
+    elif base := next(
+        (cls for cls in value_type.__mro__ if cls in typed_json.SCALAR_CLASSES), None
+    ):
+        hint = f"convert it to a plain {base.__name__}; a subclass would lose its type"
+    raise TypeError(f"is {describe_type(value_type)}: {hint}.")
+
+
+def _check_keys(
+    container: dict[Any, Any], convert: bool, typed: bool, keys: bool
+) -> int:
+    """Validate a dict's keys and return the minimum JSON length of its braces, keys and colons."""
+    size, converted_keys = 2, set()
+    for key in container:
+        value_type = _get_json_type(type(key)) if convert else type(key)
+        if value_type is not str and value_type is not SafeString:
+            if not keys or not (
+                value_type in _JSON_SCALAR_TYPES
+                or (typed and typed_json.format_scalar(key))
+            ):
+                raise TypeError(
+                    f"has a key {describe_type(type(key))}: keys must be strings."
+                )
+            key = _stringify_key(key)
+            if key in container or key in converted_keys:
+                raise ValueError(
+                    f"has two keys that are both {_format_key(key)} in JSON: keep one."
+                )
+            converted_keys.add(key)
+        bad_char = find_unstorable_character(key)
+        if bad_char:
+            raise ValueError(
+                f"has the key {_format_key(key)} with {bad_char}, which some databases can't store."
+            )
+        size += len(key) + 3
+    return size
+
+
+def _iter_children(
+    container: list[Any] | dict[Any, Any], path_node: _JsonPath
+) -> Iterator[_ValueToValidate]:
+    # Yield in reverse order because the caller uses a stack, so that the first invalid
+    # value is the one reported.
+    if isinstance(container, dict):
+        for key in reversed(container):
+            yield container[key], path_node, key
+    else:
+        for index in reversed(range(len(container))):
+            yield container[index], path_node, index
+
+
+def _too_deep_message(path_node: _JsonPath) -> str:
+    ancestor = path_node.parent
+    while ancestor:
+        if ancestor.container_id == path_node.container_id:
+            return "contains a circular reference."
+        ancestor = ancestor.parent
+    return f"is nested deeper than {MAX_NESTING_DEPTH} levels."
+
+
+def _too_large_error(label: str, max_bytes: int) -> ValueError:
+    return ValueError(
+        f"{label} is longer than the {max_bytes:,} bytes of JSON that are allowed: "
+        "store the data elsewhere and use its id."
+    )
+
+
+def _format_path(path_node: _JsonPath, label: str, names: Sequence[str]) -> str:
+    steps, top_level_key = [], None
+    while path_node.parent:
+        key = path_node.key
+        is_name = type(key) is str and key.isidentifier()
+        steps.append(f".{key}" if is_name else f"[{_format_key(key)}]")
+        top_level_key, path_node = key, path_node.parent
+    path = _truncate_middle(label + "".join(reversed(steps)))
+    if type(top_level_key) is int and top_level_key < len(names):
+        return f"Argument {names[top_level_key]!r} ({path})"
+    return path
+
+
+def _format_key(key: object) -> str:
+    return _truncate_middle(ascii(key))
+
+
+def _truncate_middle(text: str) -> str:
+    return text if len(text) <= 120 else f"{text[:60]}…{text[-50:]}"
+
+
+# Fast path for the common case: a small list or dict of plain scalars
+#
+# Validating nested values one by one and setting up Python's JSON encoder would take
+# longer than the rest of a dispatch.
+
+
+class _FastPathUnsupportedError(Exception):
+    """The fast path can't encode this value, so it needs full validation."""
+
+
+def try_dump_flat(value: Any) -> str | None:
+    """Return ASCII JSON for a simple scalar or a small, flat list or dict; otherwise None.
+
+    None doesn't mean that the value is invalid, only that it needs full validation.
+    """
+    value_type = type(value)
+    try:
+        if value_type is list and len(value) <= MAX_FAST_PATH_ITEMS:
+            return (
+                f"[{','.join([_SCALAR_ENCODERS[type(item)](item) for item in value])}]"
+            )
+        if value_type is dict and len(value) <= MAX_FAST_PATH_ITEMS:
+            return _encode_flat_dict(value)
+        return _SCALAR_ENCODERS[value_type](value)
+    except (KeyError, _FastPathUnsupportedError):
+        return None
+
+
+def _encode_flat_dict(value: dict[str, Any]) -> str:
+    pairs = [
+        f"{_encode_key(key)}:{_SCALAR_ENCODERS[type(item)](item)}"
+        for key, item in value.items()
+    ]
+    return f"{{{','.join(pairs)}}}"
+
+
+def _encode_key(key: Any) -> str:
+    if type(key) is not str:
+        raise _FastPathUnsupportedError
+    return _encode_str(key)
+
+
+def _encode_str(value: str) -> str:
+    if len(value) > MAX_FAST_PATH_STRING_LENGTH or find_unstorable_character(value):
+        raise _FastPathUnsupportedError
+    return _quoted(value)
+
+
+def _encode_int(value: int) -> str:
+    if not -(2**63) <= value < 2**63:
+        raise _FastPathUnsupportedError
+    return str(value)
+
+
+# Encoders by exact type. Subclasses aren't found here, so they get full validation.
+_SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
+    int: _encode_int,
+    str: _encode_str,
+    bool: {True: "true", False: "false"}.__getitem__,
+    type(None): {None: "null"}.__getitem__,
+}
+
+
+# Hints for error messages about unsupported types
+
+
+def get_conversion_hint(value_type: type) -> str:
+    """Return a hint, such as "use str(value)", on what to pass instead of this type."""
+    for classes, hint in _CONVERSION_HINTS:
+        if issubclass(value_type, classes):
+            return hint
+    if is_dataclass(value_type):
+        return "use dataclasses.asdict(value)"
+    return _DEFAULT_CONVERSION_HINT
+
+
+def describe_type(value_type: type) -> str:
+    """Describe a type for an error message: "of type Order", or "a lazy string"."""
+    if issubclass(value_type, Promise):
+        return "a lazy string"
+    return f"of type {value_type.__qualname__}"
+
+
+# Hints on what to pass instead of a type that JSON doesn't support. The first matching
+# class wins. Only the type is inspected, because reading the value could have side
+# effects, such as the query of a lazy request.user.
+_CONVERSION_HINTS = (
+    (Enum, "use its .value"),
+    (Promise, "use str(value)"),
+    (LazyObject, "use the id of the underlying object, and fetch it in the task"),
+    (Model, "use its primary key, and fetch it in the task"),
+    ((QuerySet, Manager), "use a list of primary keys"),
+    (HttpRequest, "use only the values that the task needs"),
+    (UUID, "use str(value)"),
+    (Decimal, "use str(value)"),
+    (PurePath, "use str(value)"),
+    ((datetime.datetime, datetime.date, datetime.time), "use value.isoformat()"),
+    (datetime.timedelta, "use value.total_seconds()"),
+    ((bytes, bytearray, memoryview), "use a string, for example value.hex()"),
+    (tuple, "use list(value); JSON has no tuples, so it would arrive as a list"),
+    ((set, frozenset, Set), "use sorted(value)"),
+    (BaseException, "use str(value), or raise it"),
+    (str, "use a plain str; JSON would not preserve its type"),
+    (int, "use int(value); JSON would not preserve its type"),
+    (float, "use float(value); JSON would not preserve its type"),
+    (list, "use list(value); JSON would not preserve its type"),
+    (dict, "use dict(value); JSON would not preserve its type"),
+)
+
+_DEFAULT_CONVERSION_HINT = (
+    "use only None, bool, int, float, str, list, and dict with str keys"
+)
+_DEFAULT_TYPED_CONVERSION_HINT = (
+    f"{_DEFAULT_CONVERSION_HINT}, or UUID, Decimal, datetime, date, time and timedelta"
+)

@@ -1,0 +1,277 @@
+"""Typed JSON: JSON in which a value of an everyday type is written like a call.
+
+    [7, {"id": UUID("8b1f..."), "total": Decimal("1.10"), "due": date("2049-01-31")}]
+
+A value that has only JSON's own types is written as plain JSON. Any other text is
+deliberately invalid JSON, for two reasons:
+
+- No dict or string of a user can be mistaken for a typed value.
+- Earlier releases refuse to run a job with such arguments, and write the text back
+  unchanged. A tag inside valid JSON would reach their tasks as a dict.
+
+The name before the parenthesis is looked up in _SCALAR_TYPES, and is never imported or
+called. Any other name is loaded as an AnnotatedValue.
+"""
+
+import json
+import re
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import cache
+from typing import Any, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo, available_timezones
+
+from django.utils.dateparse import parse_duration
+from django.utils.duration import duration_iso_string
+
+# The maximum nesting depth, which is the limit of MySQL's JSON functions. It also keeps
+# the recursive encoder and parser well within Python's limit of about 1,000 frames.
+MAX_NESTING_DEPTH = 100
+
+
+@dataclass(frozen=True, repr=False)
+class AnnotatedValue:
+    """A tuple or an enum member as it is stored: `tuple([1, 2])` or `Color("red")`.
+
+    Only the task's annotation can turn it back into the real value; see
+    tasks/values/annotations.py.
+    """
+
+    type_name: str
+    value: Any
+    # Whether this process has found the type in the task's annotation.
+    is_checked: bool = field(default=False, compare=False)
+
+    def __repr__(self) -> str:
+        return f"{self.type_name}({self.value!r})"
+
+
+class _ScalarType(NamedTuple):
+    name: str
+    format: Callable[[Any], str]
+    parse: Callable[[str], Any]
+
+
+# Times are written in ISO 8601, with the suffixes of RFC 9557:
+# "2049-10-31T02:30:00+01:00[Europe/Berlin][fold=1]".
+_TIME_RE = re.compile(r"([^\[]+)(?:\[([^\]=]+)\])?(\[fold=1\])?")
+# ZoneInfo() opens a file or imports a package that is named after its argument, so it
+# is only called with the name of a real zone.
+get_zone_names = cache(available_timezones)
+
+
+def _format_time(value: datetime | time) -> str:
+    text, zone = value.isoformat(), value.tzinfo
+    if isinstance(zone, ZoneInfo) and zone.key in get_zone_names():
+        text += f"[{zone.key}]"
+    elif zone is not None and value.utcoffset() is None:
+        raise ValueError("has a time zone without an offset: use a zoneinfo.ZoneInfo.")
+    return f"{text}[fold=1]" if value.fold else text
+
+
+def _split_time(text: str) -> tuple[str, str | None, int]:
+    """Return the ISO 8601 part of a time or datetime, the name of its zone, and its fold."""
+    match = _TIME_RE.fullmatch(text)
+    if match is None:
+        raise ValueError(text)
+    return match[1], match[2], int(bool(match[3]))
+
+
+def _parse_time(text: str) -> time:
+    iso, zone_name, fold = _split_time(text)
+    value = time.fromisoformat(iso).replace(fold=fold)
+    if zone_name is None:
+        return value
+    if zone_name not in get_zone_names():
+        raise ValueError(text)
+    return value.replace(tzinfo=ZoneInfo(zone_name))
+
+
+def _parse_datetime(text: str) -> datetime:
+    iso, zone_name, fold = _split_time(text)
+    value = datetime.fromisoformat(iso).replace(fold=fold)
+    if zone_name is None:
+        return value
+    # The machine that wrote the value may have another version of the time zone
+    # database. If the zone is unknown here, or has other rules, keep the instant.
+    if zone_name not in get_zone_names():
+        if value.tzinfo is None:
+            raise ValueError(text)
+        return value
+    local = value.replace(tzinfo=ZoneInfo(zone_name))
+    if value.utcoffset() in (None, local.utcoffset()):
+        return local
+    return value.astimezone(local.tzinfo)
+
+
+def _parse_timedelta(text: str) -> timedelta:
+    value = parse_duration(text) if text else None
+    if value is None:
+        raise ValueError(text)
+    return value
+
+
+_SCALAR_TYPES: dict[type, _ScalarType] = {
+    UUID: _ScalarType("UUID", str, UUID),
+    Decimal: _ScalarType("Decimal", str, Decimal),
+    datetime: _ScalarType("datetime", _format_time, _parse_datetime),
+    date: _ScalarType("date", date.isoformat, date.fromisoformat),
+    time: _ScalarType("time", _format_time, _parse_time),
+    timedelta: _ScalarType("timedelta", duration_iso_string, _parse_timedelta),
+}
+_SCALAR_TYPES_BY_NAME = {scalar.name: scalar for scalar in _SCALAR_TYPES.values()}
+#: The classes that are stored without the help of an annotation.
+SCALAR_CLASSES = tuple(_SCALAR_TYPES)
+
+
+def _get_scalar_type(value_type: type) -> _ScalarType | None:
+    # Subclasses are rejected, because they would be loaded as their base class. The
+    # exception is freezegun's, which stand in for date and datetime in a project's tests.
+    if value_type.__module__ == "freezegun.api":
+        value_type = value_type.__mro__[1]
+    return _SCALAR_TYPES.get(value_type)
+
+
+def format_scalar(value: Any) -> str | None:
+    """Return the string that is stored for a value of SCALAR_CLASSES, or None for other types."""
+    scalar = _get_scalar_type(type(value))
+    return None if scalar is None else scalar.format(value)
+
+
+_NAME_PATTERN = r"[A-Za-z_][A-Za-z0-9_.]*+"
+
+
+def is_valid_type_name(name: str) -> bool:
+    """Return whether an AnnotatedValue with this name would be loaded as one."""
+    return name not in _SCALAR_TYPES_BY_NAME and bool(re.fullmatch(_NAME_PATTERN, name))
+
+
+# Stands for a typed value while the json module handles the rest. It is random, so that
+# no user's string equals it, and it never leaves this module.
+_PLACEHOLDER = secrets.token_hex(16)
+
+
+def dumps(value: Any, **options: Any) -> str:
+    """Return the value as typed JSON. The options are those of json.dumps()."""
+    calls: list[str] = []
+
+    def replace_with_placeholder(item: Any) -> str:
+        if type(item) is AnnotatedValue:
+            argument = dumps(item.value, **options | {"indent": None})
+            calls.append(f"{item.type_name}({argument})")
+        elif scalar := _get_scalar_type(type(item)):
+            calls.append(f'{scalar.name}("{scalar.format(item)}")')
+        else:
+            raise TypeError(
+                f"Object of type {type(item).__name__} is not JSON serializable"
+            )
+        return _PLACEHOLDER
+
+    text = json.dumps(value, default=replace_with_placeholder, **options)
+    if not calls:
+        return text
+    parts = text.split(f'"{_PLACEHOLDER}"')
+    return "".join(part + call for part, call in zip(parts, [*calls, ""], strict=True))
+
+
+# Matches a string, a name with or without "(", or ")". Unterminated strings and bare
+# names match too, so that the time stays linear for invalid input.
+_TOKEN_RE = re.compile(rf'"(?:[^"\\]++|\\.)*+"?|{_NAME_PATTERN}\(?|\)')
+
+
+def loads(
+    text: str,
+    build_dict: Callable[[list[tuple[str, Any]]], Any] = dict,
+    clean: Callable[[str, str], str] | None = None,
+    **options: Any,
+) -> Any:
+    """Parse plain or typed JSON. Raise ValueError if it is invalid.
+
+    `build_dict` is the `object_pairs_hook` of json.loads(), and `options` are its other
+    options. `clean` takes a type's name and a value's string, and returns the string to parse.
+    """
+    try:
+        hook = None if build_dict is dict else build_dict
+        return json.loads(text, object_pairs_hook=hook, **options)
+    except json.JSONDecodeError as error:
+        plain_error = error
+    open_calls = 0
+
+    def rewrite_call_as_object(match: re.Match[str]) -> str:
+        nonlocal open_calls
+        token = match[0]
+        if token == ")":
+            open_calls -= 1
+            return "]}"
+        if token[0] != '"' and token[-1] == "(":
+            open_calls += 1
+            # dumps() recurses into each call. The innermost may hold an enum's UUID or date.
+            if open_calls > MAX_NESTING_DEPTH + 1:
+                raise ValueError("The JSON text is nested too deeply.")
+            return f'{{"{_PLACEHOLDER}":["{token[:-1]}",'
+        return token
+
+    def build_object(pairs: list[tuple[str, Any]]) -> Any:
+        if pairs and pairs[0][0] == _PLACEHOLDER:
+            # Mismatched brackets, as in `a(1], "b": [2)`, add keys to the object.
+            if len(pairs) > 1:
+                raise plain_error
+            return _build_typed_value(*pairs[0][1], clean=clean)
+        return build_dict(pairs)
+
+    rewritten = _TOKEN_RE.sub(rewrite_call_as_object, text)
+    if open_calls:
+        raise plain_error
+    try:
+        return json.loads(rewritten, object_pairs_hook=build_object, **options)
+    except json.JSONDecodeError:
+        # This error's position would refer to the rewritten text.
+        raise plain_error from None
+
+
+def _build_typed_value(
+    name: str, *values: Any, clean: Callable[[str, str], str] | None
+) -> Any:
+    if len(values) != 1:
+        raise ValueError(f"{name}() takes one value")
+    [value] = values
+    scalar = _SCALAR_TYPES_BY_NAME.get(name)
+    if scalar is None:
+        return AnnotatedValue(name, value)
+    if not isinstance(value, str):
+        raise ValueError(f"{name}() takes a string")
+    if clean is not None:
+        value = clean(name, value)
+    try:
+        return scalar.parse(value)
+    except (ValueError, ArithmeticError):
+        # The message leaves the value out, because the task may redact it.
+        raise ValueError(f"The string in {name}() is not a valid {name}") from None
+
+
+def has_typed_values(value: Any) -> bool:
+    """Return whether a value that dumps() accepts needs more than plain JSON."""
+    try:
+        json.dumps(value)
+    except TypeError:
+        return True
+    return False
+
+
+def strip_types(value: Any) -> Any:
+    """Return a copy with each typed value replaced by the string or list that is stored for it."""
+    return json.loads(json.dumps(value, default=get_stored_value))
+
+
+def get_stored_value(value: Any) -> Any:
+    """Return the part of a typed value that is written between the parentheses."""
+    if type(value) is AnnotatedValue:
+        return value.value
+    text = format_scalar(value)
+    if text is None:
+        raise TypeError(f"{type(value).__name__} is not JSON serializable.")
+    return text

@@ -1,0 +1,34 @@
+"""Report how many of a child process's threads are busy, for its Worker row."""
+
+from collections.abc import Callable
+
+from django_leasequeue.queues.thread_usage import ThreadUsage
+from django_leasequeue.worker.threads import BackgroundThread
+
+_SAMPLE_INTERVAL_SECONDS = 1.0
+
+
+class UsageReporter(BackgroundThread):
+    """Calls `measure()` every second, and passes each changed result to `report()`.
+
+    The worker loop can't take these samples. It wakes up when a thread has become free,
+    so it would never see that all threads are busy with short jobs.
+    """
+
+    def __init__(
+        self, measure: Callable[[], ThreadUsage], report: Callable[[ThreadUsage], None]
+    ) -> None:
+        super().__init__("leasequeue-usage")
+        self._measure, self._report = measure, report
+        self._reported_usage: ThreadUsage | None = None
+
+    def run_until_stopped(self) -> None:
+        while not self._stop_event.wait(_SAMPLE_INTERVAL_SECONDS):
+            self.report_if_changed()
+
+    def report_if_changed(self) -> None:
+        """Measure the usage, and report it unless it equals the last report."""
+        usage = self._measure()
+        if usage != self._reported_usage:
+            self._reported_usage = usage
+            self._report(usage)

@@ -1,0 +1,256 @@
+"""Count the outcomes of a worker's runs, and display the progress of `runjobs --drain`."""
+
+import contextlib
+import logging
+import sys
+import threading
+from collections import Counter
+from typing import Any, TextIO
+
+from django.db.models import Count, Min, Q, QuerySet
+
+from django_leasequeue import clock
+from django_leasequeue.jobs.why.obstacles import (
+    PendingState,
+    get_filter_for_pending_state,
+    get_not_due_filter,
+)
+from django_leasequeue.models import Job, Queue
+from django_leasequeue.queues.queue_pauses import in_paused_queues
+from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.utils.time_formats import format_local_time
+from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.reporting import output
+from django_leasequeue.worker.reporting.log import (
+    FAILED,
+    OUTCOME_LABELS,
+    describe_outcome_label,
+    escape_for_terminal,
+    is_terminal,
+    logger,
+    logs_to_terminal,
+    plural,
+)
+
+# Interval between progress lines when the output is not a terminal.
+_PROGRESS_PRINT_INTERVAL_SECONDS = 5.0
+# Limit how often the bar is redrawn, so that it doesn't slow down thousands of short
+# jobs a second.
+_REDRAW_INTERVAL_SECONDS = 0.1
+
+
+class ProgressDisplay:
+    """Base class for progress displays. It shows no progress, as for a worker without --drain."""
+
+    def show(self, counts: Counter[str]) -> None:
+        """Update the display after more runs have ended."""
+
+    def print_message(self, text: str) -> None:
+        """Print a message without disturbing the progress display."""
+        print(text, file=sys.stderr, flush=True)
+
+    def close(self, counts: Counter[str], remaining: str) -> None:
+        """Show the final counts. `remaining` is a sentence about the jobs still pending, or ""."""
+
+
+class TextProgressDisplay(ProgressDisplay):
+    """A display that prints a plain progress line periodically, and a summary at the end."""
+
+    def __init__(self, total: int, stream: TextIO) -> None:
+        self._total_jobs, self._stream, self._printed_at = total, stream, clock.now()
+        self.print_message(f"Draining: {plural(total, 'job is', 'jobs are')} due.")
+
+    def show(self, counts: Counter[str]) -> None:
+        if clock.now() - self._printed_at >= _PROGRESS_PRINT_INTERVAL_SECONDS:
+            self._printed_at = clock.now()
+            self.print_message(f"So far: {format_outcome_counts(counts)}.")
+
+    def print_message(self, text: str) -> None:
+        print(text, file=self._stream, flush=True)
+
+    def close(self, counts: Counter[str], remaining: str) -> None:
+        summary = f"Drained: {format_outcome_counts(counts) or 'nothing was due'}."
+        if self._total_jobs and not counts:
+            # The worker was stopped before any run ended, or other workers took the jobs.
+            summary = "This worker finished no jobs."
+        self.print_message(f"{summary} {remaining}".rstrip())
+
+
+class ProgressBar(ProgressDisplay):
+    """A progress bar for terminals. `total` is the number of jobs that are due at the start."""
+
+    def __init__(self, total: int, stream: TextIO) -> None:
+        # Imported lazily because rich is slow to import and most workers draw no bar.
+        from rich import progress
+        from rich.console import Console
+
+        self._total_jobs, self._stream, self._drawn_at = total, stream, clock.now()
+        self._progress_bar = progress.Progress(
+            progress.BarColumn(),
+            progress.MofNCompleteColumn(),
+            progress.TextColumn("runs"),
+            progress.TimeElapsedColumn(),
+            progress.TimeRemainingColumn(),
+            progress.TextColumn("{task.fields[counts]}", markup=False),
+            console=Console(file=stream, highlight=False),
+            # rich's refresh thread would keep drawing after the terminal has closed.
+            auto_refresh=False,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+        self._bar_task_id = self._progress_bar.add_task("", total=total, counts="")
+        self._progress_bar.start()
+        # rich hides the cursor, which would stay hidden if the process exited abruptly.
+        self._progress_bar.console.show_cursor(True)
+
+    def show(self, counts: Counter[str]) -> None:
+        self._update_bar(counts)
+        if clock.now() - self._drawn_at >= _REDRAW_INTERVAL_SECONDS:
+            self._drawn_at = clock.now()
+            self._progress_bar.refresh()
+
+    def print_message(self, text: str) -> None:
+        self._progress_bar.console.print(text, markup=False)
+
+    def close(self, counts: Counter[str], remaining: str) -> None:
+        self._total_jobs = counts.total()
+        self._update_bar(counts)
+        self._progress_bar.refresh()
+        self._progress_bar.stop()
+        if remaining:
+            self._stream.write(f"{remaining}\n")
+
+    def _update_bar(self, counts: Counter[str]) -> None:
+        # Retries and newly dispatched jobs can raise the count above the initial total.
+        done = counts.total()
+        total = max(self._total_jobs, done)
+        self._progress_bar.update(
+            self._bar_task_id,
+            completed=done,
+            total=total,
+            counts=format_outcome_counts(counts),
+        )
+
+
+class DrainProgress:
+    """Thread-safe counters of run outcomes, keyed by the labels in `log.OUTCOME_LABELS`."""
+
+    def __init__(self, display: ProgressDisplay | None = None) -> None:
+        self.counts: Counter[str] = Counter()
+        self._lock = threading.Lock()
+        self._display, self._has_display = (
+            display or ProgressDisplay(),
+            display is not None,
+        )
+
+    def add(self, label: str, number: int = 1) -> None:
+        """Add `number` runs with this outcome label to the counts."""
+        with self._lock:
+            self.counts[label] += number
+            if self._has_display:
+                output.write_to_console(self._display.show, self.counts.copy())
+
+    def report_state_change(
+        self, message: str, consequence: str = "", **extra: Any
+    ) -> None:
+        """Log a change of the worker's state, such as the start of a shutdown.
+
+        `consequence` is a sentence that tells a user at the terminal what happens next.
+        If it is given, the message is also printed to the terminal, even if the log
+        goes elsewhere.
+        """
+        text = f"{message} {consequence}".strip()
+        logger.info("%s", text, extra=extra)
+        with contextlib.suppress(OSError):
+            if (
+                consequence
+                and is_terminal(sys.stderr)
+                and not logs_to_terminal(logging.INFO)
+            ):
+                output.write_to_console(self._display.print_message, text)
+
+    def close(self, remaining: str = "") -> None:
+        """Show the final counts. `remaining` is a sentence about the jobs still pending, or ""."""
+        output.write_to_console(
+            self._display.close, self.counts, escape_for_terminal(remaining)
+        )
+
+    @property
+    def failed_count(self) -> int:
+        """The number of jobs that have failed permanently."""
+        return self.counts[FAILED]
+
+
+def create_progress_display(
+    total: int, stream: TextIO | None = None
+) -> ProgressDisplay:
+    """Return a progress bar if the stream (default stderr) is a terminal, otherwise plain lines."""
+    target = stream or sys.stderr
+    return (
+        ProgressBar(total, target)
+        if target.isatty()
+        else TextProgressDisplay(total, target)
+    )
+
+
+def format_outcome_counts(counts: Counter[str]) -> str:
+    """Format the counts as "3 succeeded, 1 failed", in the order of `log.OUTCOME_LABELS`."""
+    return ", ".join(
+        f"{counts[label]} {describe_outcome_label(label)}"
+        for label in OUTCOME_LABELS
+        if counts[label]
+    )
+
+
+def count_due_jobs(options: WorkerOptions) -> int:
+    """Return the number of due jobs in the unpaused queues that the worker serves."""
+    jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
+        get_filter_for_pending_state(PendingState.READY)
+    )
+    return jobs.filter(selected_queues_filter(options.selection)).count()
+
+
+def describe_pending_jobs(options: WorkerOptions) -> str:
+    """Return a sentence that summarizes the pending jobs, or "" if there are none."""
+    selected = selected_queues_filter(options.selection)
+    paused = selected & in_paused_queues(Queue.objects.paused())
+    active = selected & ~paused
+    ready = get_filter_for_pending_state(PendingState.READY)
+    later = get_not_due_filter()
+    pending: QuerySet[Job] = Job.objects.using(options.database).pending()
+    counts = pending.aggregate(
+        due=Count("pk", filter=active & ready),
+        later=Count("pk", filter=active & later),
+        held_back=Count("pk", filter=active & ~ready & ~later),
+        paused=Count("pk", filter=paused),
+        others=Count("pk", filter=~selected),
+        next_at=Min("run_at", filter=active & later),
+    )
+    next_at, names = counts["next_at"], ""
+    if counts["paused"]:
+        paused_queues = (
+            pending.filter(paused).order_by("queue").values_list("queue", flat=True)
+        )
+        names = ", ".join(paused_queues.distinct())
+    descriptions = {
+        "due": "due",
+        "later": f"not due yet (the next at {next_at and format_local_time(next_at)})",
+        "held_back": "blocked by a limit or by other jobs",
+        "paused": f"in paused queues ({names})",
+        "others": "in queues that this worker does not serve",
+    }
+    total = sum(counts[kind] for kind in descriptions)
+    parts = [
+        f"{counts[kind]} {descriptions[kind]}" for kind in descriptions if counts[kind]
+    ]
+    return (
+        f"Still waiting: {plural(total, 'job')}: {', '.join(parts)}." if total else ""
+    )
+
+
+def selected_queues_filter(selection: QueueSelection) -> Q:
+    """Return a filter for the rows whose `queue` is in the selection."""
+    excluded = Q(queue__in=sorted(selection.exclude))
+    if selection.has_wildcard:
+        return ~excluded
+    return Q(queue__in=selection.named_queues) & ~excluded

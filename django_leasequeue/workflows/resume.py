@@ -1,0 +1,181 @@
+"""Resume workflows: retry their failed jobs, with the followers that were cancelled for them.
+
+workflows/resume_plan.py selects the jobs, and retry.py retries them.
+
+Followers are cancelled some time after their predecessor has failed, so a worker may
+cancel one between the selection and the retry. The jobs are therefore read again after
+each retry, until no newly cancelled follower is found. No cancellation can be missed
+after that, because a worker only cancels a follower while it has locked the
+unsuccessful predecessor, and the retry needed the same lock.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Collection
+from functools import partial
+from typing import NamedTuple
+
+from django.db import connections
+
+from django_leasequeue import clock, db
+from django_leasequeue.jobs.actions import retry
+from django_leasequeue.jobs.actions.action_log import log_job_changes
+from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
+from django_leasequeue.steps.resuming import list_jobs_with_steps
+from django_leasequeue.tasks.job_spec import DedupKey
+from django_leasequeue.utils.caller_warnings import describe_jobs
+from django_leasequeue.workflows import groups
+from django_leasequeue.workflows.resume_plan import (
+    JOB_COLUMNS,
+    ResumePlan,
+    State,
+    Workflow,
+    WorkflowJob,
+)
+from django_leasequeue.workflows.resume_warnings import get_resume_warnings
+
+# How long to poll locked jobs. A worker that cancels followers locks them briefly, and
+# two simultaneous resumes may each lock a part of the workflow.
+MAX_LOCK_WAIT_SECONDS = 0.5
+# How often one resume retries the same follower, if workers keep cancelling it again.
+MAX_RETRIES_PER_JOB = 3
+
+
+class ResumeResult(NamedTuple):
+    """The result of resume(): the ids of the workflow's jobs, grouped by what happened to them.
+
+    - `retried`: the jobs are pending again, with fresh attempts.
+    - `cannot_start`: the jobs weren't retried, because a predecessor was removed or
+      stays unsuccessful.
+    - `left_cancelled`: the jobs were cancelled by a user or by their own task, expired,
+      or were superseded. They stay cancelled.
+    - `conflicts`, `busy`, `gone`: as in RetryResult.
+
+    Jobs that have succeeded or are unfinished aren't listed.
+    """
+
+    retried: set[int]
+    cannot_start: set[int]
+    left_cancelled: set[int]
+    conflicts: dict[int, int | None]
+    busy: set[int]
+    gone: set[int]
+
+
+def list_warnings(
+    workflow: Workflow, plan: ResumePlan, keep_steps: bool | None
+) -> list[str]:
+    """Return the warnings for the caller of resume(), including those that other apps add."""
+    rows, to_retry = workflow.rows, plan.to_retry
+    messages = [
+        f"{message} {describe_jobs(ids)}. To run only those jobs again, call retry()."
+        for message, ids in get_resume_warnings(rows, to_retry).items()
+    ]
+    if keep_steps is None and (ids := list_jobs_with_steps(rows, to_retry)):
+        messages.append(
+            f"resume() repeats the completed steps, loops and waits of {describe_jobs(ids)}. "
+            "Pass keep_steps=True to continue from the failure, or keep_steps=False to start "
+            "over without this warning."
+        )
+    return messages
+
+
+def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResult:
+    """Carry out a plan, and return a ResumeResult.
+
+    Only the jobs in `plan.to_retry` and `plan.waiting` can change.
+    """
+    rows = workflow.rows
+    result = ResumeResult(
+        set(), set(plan.cannot_start), set(plan.left_cancelled), {}, set(), set()
+    )
+    # A job that has failed again since the plan was made has another version.
+    failed_versions = {
+        pk: workflow.jobs[pk].version
+        for pk in plan.to_retry & workflow.get_ids_in_state(State.FAILED)
+    }
+    remaining, followers = plan.to_retry | plan.waiting, set[int]()
+    retry_counts = Counter[int]()
+    holders: dict[DedupKey, int] = {}
+    deadline, is_stalled = None, False
+    while remaining:
+        current = db.retry_transient(
+            rows.db, RETRY_SECONDS, _plan_again, workflow, remaining, failed_versions
+        )
+        result.cannot_start.update(current.cannot_start)
+        result = result._replace(left_cancelled=current.left_cancelled)
+        if not current.to_retry:
+            break
+        if is_stalled:
+            deadline = deadline or clock.now() + MAX_LOCK_WAIT_SECONDS
+            if clock.now() >= deadline:
+                result.busy.update(current.to_retry)
+                break
+            time.sleep(random.uniform(0.05, 0.15))
+        part = retry.retry(
+            _UnchangedJobs(workflow, current.to_retry),
+            followers,
+            is_resume=True,
+            keep_steps=keep_steps,
+            holders=holders,
+        )
+        log_job_changes(rows.db, retried=part.retried)
+        result.retried.update(part.retried)
+        result.conflicts.update(part.conflicts)
+        retry_counts.update(part.retried)
+        remaining -= part.conflicts.keys()
+        remaining -= {
+            pk for pk in part.retried if retry_counts[pk] == MAX_RETRIES_PER_JOB
+        }
+        is_stalled = not part.retried
+    result.gone.update(plan.to_retry - workflow.jobs.keys() - result.retried)
+    result.cannot_start.difference_update(result.retried)
+    if plan.waiting and not db.reads_see_latest_commits(connections[rows.db]):
+        # The caller's snapshot doesn't show followers that were cancelled since it began.
+        db.on_commit(
+            partial(_resume_followers, workflow, remaining, keep_steps), using=rows.db
+        )
+    if followers:
+        groups.unblock_dependent_jobs_on_commit(rows, waiting=followers)
+    return result
+
+
+class _UnchangedJobs(JobSelection):
+    """Selects those of a workflow's jobs that nobody has retried since they were read."""
+
+    def __init__(self, workflow: Workflow, ids: set[int]) -> None:
+        super().__init__(workflow.rows, db.filter_by_ids(workflow.rows, ids))
+        self._jobs = workflow.jobs
+
+    def find_ids_no_longer_matching(
+        self, ids: Collection[int], *, locked: bool = False
+    ) -> set[int]:
+        read = db.lock_rows if locked and not self._sees_latest_commits else list
+        jobs = db.filter_by_ids(self.rows, ids).order_by()
+        return {
+            pk
+            for pk, *values in read(jobs.values_list("pk", *JOB_COLUMNS))
+            if WorkflowJob.from_columns(values) != self._jobs[pk]
+        }
+
+
+def _plan_again(
+    workflow: Workflow, ids: set[int], failed_versions: dict[int, int]
+) -> ResumePlan:
+    """Read the workflow's jobs again, and plan the retry of those in `ids` that still need it."""
+    workflow.refresh()
+    failed_since = {
+        pk
+        for pk in workflow.get_ids_in_state(State.FAILED)
+        if failed_versions.get(pk) != workflow.jobs[pk].version
+    }
+    return workflow.plan(only=ids - failed_since)
+
+
+def _resume_followers(workflow: Workflow, ids: set[int], keep_steps: bool) -> None:
+    """Retry the jobs in `ids` that are now cancelled for a predecessor."""
+    resume(workflow, _plan_again(workflow, ids, failed_versions={}), keep_steps)
