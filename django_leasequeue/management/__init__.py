@@ -1,0 +1,1 @@
+"""The management commands and their shared parts. Begin with commands/jobs.py."""

@@ -1,0 +1,1 @@
+"""Helpers for text, times, JSON and logging. They know nothing of jobs, and send no queries."""

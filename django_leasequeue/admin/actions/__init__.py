@@ -1,0 +1,1 @@
+"""Confirm and run the actions on jobs. Begin with job_actions.py."""

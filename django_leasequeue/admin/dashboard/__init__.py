@@ -1,0 +1,1 @@
+"""The dashboard and its charts. Begin with dashboard.py."""

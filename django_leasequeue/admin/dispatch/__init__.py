@@ -1,0 +1,1 @@
+"""The pages that start a task by hand. Begin with dispatch_page.py."""

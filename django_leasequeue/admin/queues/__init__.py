@@ -1,0 +1,1 @@
+"""The pages of queues. Begin with queue_admin.py."""

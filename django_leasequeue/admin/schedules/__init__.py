@@ -1,0 +1,1 @@
+"""The pages of schedules. Begin with schedule_admin.py."""

@@ -1,0 +1,1 @@
+"""The list of tasks and the page of each. Begin with task_pages.py."""

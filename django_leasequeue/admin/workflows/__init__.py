@@ -1,0 +1,1 @@
+"""The pages that show and resume workflows and groups. Begin with workflow_page.py."""

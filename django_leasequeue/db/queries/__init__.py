@@ -1,0 +1,1 @@
+"""Run the statements of each operation, where the ORM won't do. Begin with claims.py."""

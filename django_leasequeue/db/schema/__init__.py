@@ -1,0 +1,1 @@
+"""Define, migrate and repair tables and indexes. Begin with definitions.py."""

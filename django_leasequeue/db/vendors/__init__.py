@@ -1,0 +1,1 @@
+"""Each database's SQL for the statements that every job needs. Begin with base.py."""

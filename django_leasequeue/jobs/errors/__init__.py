@@ -1,0 +1,1 @@
+"""A job's stored errors and logs, and selecting jobs by them. Begin with error_list.py."""

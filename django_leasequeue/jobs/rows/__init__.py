@@ -1,0 +1,1 @@
+"""Building blocks that all operations on a job's row share. Begin with row_updates.py."""

@@ -112,10 +112,6 @@ class CauseKind(StrEnum):
     NEXT_IN_QUEUE = "next"
 
 
-# Causes that were pickled by earlier releases refer to the enum by this name.
-Kind = CauseKind
-
-
 @dataclass(frozen=True, slots=True)
 class Cause:
     """One reason why a job isn't running.

@@ -1,0 +1,1 @@
+"""The subcommands of `manage.py jobs` that write. Begin with job_actions.py."""

@@ -1,0 +1,1 @@
+"""Count failures and group them by cause. Begin with error_groups.py."""

@@ -1,1 +1,1 @@
-"""The worker's child process, which claims and runs jobs."""
+"""The worker's child process, which claims and runs jobs. Begin with loop.py."""

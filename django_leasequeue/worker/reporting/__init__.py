@@ -1,0 +1,1 @@
+"""A worker's logs and progress display, which never block its work. Begin with log.py."""

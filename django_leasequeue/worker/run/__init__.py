@@ -1,1 +1,1 @@
-"""The execution of a single job: its task, middleware, steps, timeout and callbacks."""
+"""One run of a job: its task, middleware, outcome and callbacks. Begin with runner.py."""

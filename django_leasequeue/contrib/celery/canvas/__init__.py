@@ -1,0 +1,1 @@
+"""Advance Celery's chains, groups and chords. Begin with ending.py."""

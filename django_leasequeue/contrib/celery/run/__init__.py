@@ -1,0 +1,1 @@
+"""Run Celery's tasks in a worker. Begin with running.py."""
