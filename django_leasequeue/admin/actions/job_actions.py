@@ -52,8 +52,8 @@ from django_leasequeue.admin.base import (
 from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.jobs.actions import retry
-from django_leasequeue.jobs.actions import wording as actions
 from django_leasequeue.jobs.actions.change import ChangeRequest
+from django_leasequeue.jobs.actions.wording import only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.models import Job
@@ -481,7 +481,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 results.setdefault(outcome, {}).update(outcome_ids)
                 changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
                 self._log_changed_jobs(request, job_action, outcome, changed)
-                if actions.only_reschedules(outcome, options):
+                if only_reschedules(outcome, options):
                     rescheduled += changed
         self._show_result_messages(request, job_action, results)
         if warning := _get_suspended_jobs_warning(rescheduled):

@@ -27,7 +27,7 @@ class CeleryBridgeConfig(AppConfig):
     def import_models(self) -> None:
         """Import the models, and add the settings before any app's ready() reads them."""
         super().import_models()
-        from django_leasequeue.contrib.celery import conf  # noqa: F401
+        from django_leasequeue.contrib.celery import conf
 
         conf.add_settings()
 

@@ -34,7 +34,7 @@ _STANDARD_LIBRARY_RE = re.compile(
 )
 # A file in a checkout of this package. A directory above the project may have its name too.
 _SUBPACKAGES = [
-    m.name for m in iter_modules([str(Path(__file__).parents[1])]) if m.ispkg
+    m.name for m in iter_modules([str(Path(__file__).parents[2])]) if m.ispkg
 ]
 _OWN_FILE_RE = re.compile(
     rf"/django_leasequeue/(?:(?:{'|'.join(_SUBPACKAGES)})/|\w+\.py$)"
