@@ -67,7 +67,7 @@ def to_sql_list(values: tuple[Blocked, ...]) -> str:
 FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 
 # Maps each operation to (statuses that it applies to, statuses that it can result in).
-# tests/database/test_every_edge.py tries every operation in every status.
+# tests/database/test_states.py tries every operation in every status.
 STATUS_TRANSITIONS = {
     # Besides starting pending jobs, a claim recovers running jobs whose lease has
     # expired. They become pending again, or cancelled if someone asked to cancel them.

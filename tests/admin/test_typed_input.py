@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue.models import Schedule
 from tests.admin.pages import JOBS, listed_ids
-from tests.admin.test_schedules import add_schedule, form_errors
+from tests.admin.schedules.test_schedule_admin import add_schedule, form_errors
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
 

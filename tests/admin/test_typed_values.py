@@ -7,9 +7,13 @@ import pytest
 
 from django_leasequeue.models import Schedule
 from django_leasequeue.testing import run_jobs
+from tests.admin.actions.test_job_actions import change_form_data
 from tests.admin.pages import JOBS, get_job_page, page, search_results
-from tests.admin.test_job_actions import change_form_data
-from tests.admin.test_schedules import add_schedule, schedule_form_data, schedule_url
+from tests.admin.schedules.test_schedule_admin import (
+    add_schedule,
+    schedule_form_data,
+    schedule_url,
+)
 from tests.support.job_rows import row, temporary_task
 from tests.support.typed_values import ID, Color
 from tests.tasks import add

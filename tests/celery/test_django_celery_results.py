@@ -18,9 +18,9 @@ from django_leasequeue.contrib.celery.run import limits
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
 from tests.celery import fresh_app
+from tests.celery.checks.test_checks import ADD, check
 from tests.celery.fresh_app import load
 from tests.celery.helpers import run_all
-from tests.celery.test_checks import ADD, check
 
 pytest.importorskip(
     "django_celery_results", reason="`python3 -m tests` installs django-celery-results"

@@ -5,8 +5,8 @@ from celery import Celery, _state, chord
 
 from django_leasequeue.contrib.celery import sending
 from tests.celery import fresh_app
+from tests.celery.checks.test_checks import check
 from tests.celery.helpers import get_job, run_all
-from tests.celery.test_checks import check
 
 app = fresh_app.app
 BRIDGE = "leasequeue://"

@@ -10,10 +10,11 @@ from celery.schedules import crontab
 from django_leasequeue.contrib.celery import registration
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
-from tests.celery import fresh_app, test_limits
+from tests.celery import fresh_app
+from tests.celery.checks.test_checks import ADD, check
 from tests.celery.fresh_app import load
 from tests.celery.helpers import get_job, run_all
-from tests.celery.test_checks import ADD, check
+from tests.celery.run import test_limits
 
 pytestmark = pytest.mark.django_db
 app, work_for = fresh_app.app, test_limits.work_for

@@ -14,7 +14,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.connections import statement_timeout
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from tests import tasks
-from tests.database.test_sessions import get_driver_connections
+from tests.database.worker.connections.test_sessions import get_driver_connections
 from tests.models import Effect
 from tests.support.databases import private_server
 from tests.support.databases.pooler import POOL_SIZE, Pooler

@@ -1,4 +1,4 @@
-"""Run the examples of docs/commands.md. tests/celery/test_beat_import.py runs the last one."""
+"""Run the examples of docs/commands.md. tests/celery/beat/test_import.py runs the last one."""
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -72,7 +72,7 @@ def create_jobs_of_an_outage(tasks):
 
 
 def test_examples(page, monkeypatch, settings):
-    # No worker runs here. tests/database/test_stack_replies.py gets a real stack.
+    # No worker runs here. tests/database/worker/child/test_stack_replies.py gets a real stack.
     reply = SimpleNamespace(
         worker=WORKER,
         at=datetime.now(UTC),

@@ -13,7 +13,7 @@ from django_leasequeue.models import Job, StackRequest
 from django_leasequeue.monitoring import stack_requests
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
-from tests.database.test_stack_replies import get_reply
+from tests.database.worker.child.test_stack_replies import get_reply
 from tests.manual.pages import matches, run_command
 from tests.manual.shop import append_to_module
 from tests.support import documents

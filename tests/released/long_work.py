@@ -13,10 +13,9 @@ from django.db import connection, models
 
 from django_leasequeue import task
 from django_leasequeue.exceptions import SignalTimeout
-from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_shutdown
-from django_leasequeue.testing.run_jobs import InlineWorker
+from django_leasequeue.testing.run_jobs import InlineWorker, QueueSelection
 
 HOUR = 3600
 WORDS = ["a", "b", "c"]

@@ -6,7 +6,7 @@ equivalent test here or to the reason why there is none.
 
 SUITE also covers the tests of the database backend in django-tasks, except for those
 about its tables, command options and locks, where this package has its own design.
-tests/unit/test_django_suite.py checks that the local tests named here exist.
+tests/unit/backend/test_django_suite.py checks that the local tests named here exist.
 """
 
 from typing import NamedTuple
@@ -164,7 +164,7 @@ _DATABASE_BACKEND_TESTS = {
     "test_run_enqueued_task": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_batch_processes_all_tasks": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_no_tasks": NotPorted(
-        "Covered by the worker's tests: tests/database/test_runjobs.py."
+        "Covered by the worker's tests: tests/database/management/commands/test_runjobs.py."
     ),
     "test_doesnt_process_different_queue": "runs::test_worker_runs_only_selected_queues",
     "test_process_all_queues": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
@@ -183,7 +183,7 @@ _DATABASE_BACKEND_TESTS = {
     "test_verbose_logging": "runs::test_django_tasks_logging",
     "test_worker_doesnt_exit": "runs::test_task_calling_exit_does_not_stop_worker",
     "test_worker_with_locked_rows": NotPorted(
-        "Covered by the tests of claims: tests/concurrency/test_claim.py."
+        "Covered by the tests of claims: tests/concurrency/jobs/leases/test_claim.py."
     ),
 }
 SUITE = {
@@ -194,10 +194,10 @@ SUITE = {
     "django-tasks: test_database_backend.py": _DATABASE_BACKEND_TESTS,
 }
 FILES = {
-    "tasks": "tests/database/test_backend_tasks.py",
-    "runs": "tests/database/test_backend_runs.py",
-    "options": "tests/database/test_backend_options.py",
-    "checks": "tests/unit/test_backend_checks.py",
+    "tasks": "tests/database/backend/test_backend_tasks.py",
+    "runs": "tests/database/backend/test_backend_runs.py",
+    "options": "tests/database/backend/test_backend_options.py",
+    "checks": "tests/unit/backend/test_checks.py",
 }
 
 

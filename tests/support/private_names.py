@@ -1,7 +1,7 @@
 """Every private or undocumented name of Django, asgiref and the drivers that the package uses.
 
 The names are grouped by the test that fails when one of them is removed or changes its meaning.
-These tests are in tests/database/test_private_api_*.py. tests/unit/test_private_names.py checks the
+These tests are in tests/database/private_api. test_private_names.py checks the
 package against this table.
 
 A name is the end of a dotted expression or of an import, or a method that the package overrides.
@@ -230,7 +230,7 @@ DOCUMENTED = {
     *("_asdict", "_field_defaults", "_fields", "_make", "_replace"),
     *("_current_exceptions", "_current_frames", "_exit", "_getframe", "_xoptions"),
 }
-# Private names of Python's logging module, which tests/unit/test_interrupts.py covers.
+# Private names of Python's logging module, which test_interrupts.py covers.
 OF_LOGGING = {"_handlerList", "_lock"}
 # Private or undocumented names of Celery and kombu, which the bridge may use. tests/celery
 # covers them on the oldest and the newest Celery.

@@ -22,7 +22,7 @@ def test_every_transition_has_a_function_of_its_name():
     modules = [
         import_module(module.name)
         for package in (jobs, steps, workflows)
-        for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}.")
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     ]
     for verb in STATUS_TRANSITIONS:
         names = (verb, f"record_{verb}", f"store_{verb}")

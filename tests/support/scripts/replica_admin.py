@@ -17,7 +17,7 @@ def main():
     from django_leasequeue.models import Job, Queue, Schedule
     from tests.admin.actions import hidden_fields
     from tests.admin.pages import NOON
-    from tests.admin.test_schedules import schedule_form_data
+    from tests.admin.schedules.test_schedule_admin import schedule_form_data
     from tests.support.factories import JobFactory, make_worker
     from tests.tasks import add
 

@@ -1,4 +1,4 @@
-"""Tasks for the tests of django_leasequeue.testing in tests/database/test_testing.py."""
+"""Tasks for the tests of django_leasequeue.testing in tests/database/testing/test_testing.py."""
 
 from django.db import connection, transaction
 

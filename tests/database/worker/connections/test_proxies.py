@@ -1,0 +1,204 @@
+"""Tests for POOL_MODE, and for cancelling statements behind proxies."""
+
+import contextlib
+from unittest import mock
+
+import pytest
+from django.db import Error, connection, connections, transaction
+
+from django_leasequeue.checks.databases import check_server_configuration
+from django_leasequeue.conf import conf
+from django_leasequeue.management.commands import runjobs
+from django_leasequeue.worker.connections.cancel_requests import (
+    cancel_statement,
+    identify_session,
+    tag_statement,
+)
+from django_leasequeue.worker.connections.proxies import get_pool_mode
+from django_leasequeue.worker.connections.statement_cancel import StatementCanceller
+from tests.database.worker.connections.test_sessions import get_driver_connections
+from tests.models import Effect
+from tests.support.helpers import in_thread
+from tests.support.time_limits import SlowStatement
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+postgresql = pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL")
+mysql = pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL and MariaDB")
+server = pytest.mark.skipif(connection.vendor == "sqlite", reason="Needs a server")
+
+
+@pytest.fixture
+def proxy():
+    """Give new PostgreSQL connections a made-up session id, as a proxy does."""
+    connections.close_all()
+    with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
+        yield
+    connections.close_all()
+
+
+@contextlib.contextmanager
+def run_tracked(slow):
+    """Run the statement as a task with a time limit does. Yield its connection and thread."""
+    used = []
+
+    def send():
+        used.append(connections["default"])
+        with StatementCanceller(lambda: None).track_connections():
+            try:
+                slow.run()
+            except Error:
+                return "cancelled"
+        return "finished"
+
+    with in_thread(send) as thread:
+        try:
+            slow.wait_until_running()
+            yield used[0], thread
+        finally:
+            slow.__exit__()
+
+
+@pytest.mark.parametrize("value", ["statement", True, [], {"typo": "session"}])
+def test_invalid_pool_mode_is_reported(settings, value):
+    settings.LEASEQUEUE = {"POOL_MODE": value}
+    [error] = conf.get_errors()
+    assert "POOL_MODE" in error.message
+    list(check_server_configuration(connection, ["leasequeue_job"]))
+
+
+@postgresql
+def test_pool_mode_is_set_for_each_alias(proxy, settings):
+    settings.LEASEQUEUE = {"POOL_MODE": {"other": "session"}}
+    assert get_pool_mode(connections["default"]) == "unknown"
+    assert get_pool_mode(connections["other"]) == "session"
+
+
+@postgresql
+@pytest.mark.parametrize("mode", [None, "session", "transaction"])
+def test_w120_and_startup_name_the_setting(proxy, settings, caplog, mode):
+    settings.LEASEQUEUE = {"POOL_MODE": mode}
+    messages = check_server_configuration(connection, [])
+    ids = [message.id for message in messages if "POOL_MODE" in message.hint]
+    assert ids == ([] if mode == "session" else ["leasequeue.W120"])
+    with caplog.at_level("INFO"):
+        runjobs._inspect_server("default")
+    assert ("POOL_MODE" in caplog.text) is (mode is None)
+
+
+@postgresql
+@pytest.mark.parametrize("has_key", [True, False])
+def test_statement_is_cancelled_if_proxy_drops_cancel_requests(proxy, has_key):
+    error = None if has_key else connection.Database.OperationalError
+    with (
+        mock.patch("psycopg.Connection.cancel_safe", side_effect=error),
+        SlowStatement() as slow,
+        SlowStatement("other") as unrelated,
+        run_tracked(slow) as (used, thread),
+        run_tracked(unrelated) as (_, stranger),
+    ):
+        cancel_statement(used, is_thread_idle=False)
+        assert thread.result() == "cancelled"
+        unrelated.__exit__()
+        assert stranger.result() == "finished"
+
+
+@postgresql
+@pytest.mark.parametrize("mode", [None, "session", "transaction"])
+def test_made_up_id_is_not_reported_to_the_supervisor(proxy, settings, mode):
+    settings.LEASEQUEUE = {"POOL_MODE": mode}
+    assert identify_session(connection) is None
+    assert ("/*" in tag_statement(connection, "SELECT 1")) is (mode != "transaction")
+
+
+@postgresql
+def test_tag_is_visible_and_changes_no_result(proxy):
+    from psycopg.sql import SQL
+
+    rest = "%s::text, query FROM pg_stat_activity WHERE pid = PG_BACKEND_PID()"
+    statements = [
+        f"-- a report\nSELECT {rest}",
+        f"/* a\n/* nested */ report */ (SELECT {rest})",
+        f"SELECT {rest} {'AND TRUE ' * 500}",
+        SQL("SELECT {}").format(SQL(rest)),
+        f"SELECT /*+ hint */ {rest}",
+    ]
+    with (
+        StatementCanceller(lambda: None).track_connections(),
+        connection.cursor() as cursor,
+    ):
+        for statement in statements:
+            cursor.execute(statement, ["100%"])
+            value, query = cursor.fetchone()
+            assert value == "100%"
+            assert "/* leasequeue" in query
+        assert query.startswith("SELECT /*+ hint */")
+        cursor.executemany("SELECT %s", [[1], [2]])
+        assert cursor.rowcount == 2
+
+
+@postgresql
+def test_direct_connection_is_reset_in_transaction_mode(settings, caplog):
+    settings.LEASEQUEUE = {"POOL_MODE": "transaction"}
+    seen = []
+
+    def use_session():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT CURRENT_SETTING('app.tenant', TRUE)")
+            seen.extend(cursor.fetchone())
+            cursor.execute("SET app.tenant = 'a'")
+
+    get_driver_connections(use_session, use_session)
+    assert seen == [None, ""]
+    runjobs._verify_pool_mode("default")
+    assert not caplog.text
+
+
+@postgresql
+@pytest.mark.parametrize("mode", ["session", "transaction"])
+def test_startup_warns_if_sessions_are_not_shared(proxy, settings, caplog, mode):
+    settings.LEASEQUEUE = {"POOL_MODE": mode}
+    runjobs._verify_pool_mode("default")
+    assert ("own session" in caplog.text) is (mode == "transaction")
+
+
+@mysql
+def test_unused_connection_is_not_reported_as_uncancellable():
+    connections.close_all()
+    connection.ensure_connection()
+    canceller = StatementCanceller(lambda: None, may_query=False)
+    with (
+        mock.patch(f"{StatementCanceller.__module__}.log_cancel_failure") as log,
+        canceller.track_connections(),
+    ):
+        canceller._send_cancel_requests([connections["default"]], None)
+    log.assert_not_called()
+
+
+def test_statements_of_a_direct_connection_are_not_tagged():
+    identify_session(connection)
+    assert tag_statement(connection, "SELECT 1") == "SELECT 1"
+
+
+@mysql
+def test_id_of_a_mysql_proxy_is_killed_through_the_proxy():
+    connections.close_all()
+    with SlowStatement() as slow, run_tracked(slow) as (used, thread):
+        other_id = identify_session(used).id
+        connection.connection.thread_id = lambda: other_id
+        identify_session(connection)
+        cancel_statement(connections["default"], is_thread_idle=False)
+        assert thread.result() == "cancelled"
+    connections.close_all()
+
+
+@server
+@pytest.mark.parametrize("may_query", [True, False])
+def test_server_is_identified_inside_a_transaction(may_query):
+    connections.close_all()
+    canceller = StatementCanceller(lambda: None, may_query)
+    with transaction.atomic(), canceller.track_connections():
+        with connection.cursor() as cursor:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        assert not Effect.objects.exists()
+    [session] = canceller.database_session_ids
+    assert session.server
