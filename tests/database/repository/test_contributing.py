@@ -54,16 +54,27 @@ def test_link_targets_exist():
         assert (ROOT / target).exists(), target
 
 
-@pytest.mark.parametrize("folder", ["db", "jobs", "schedules", "worker", "workflows"])
-def test_each_module_has_matching_test_file_or_table_row(folder):
-    tests = [f"{path.stem}_" for path in ROOT.glob("tests/*/test_*.py")]
-    table = DOC_TEXT.partition("| file | tests |")[2].partition("\n\n")[0]
-    for path in (ROOT / PACKAGE / folder).rglob("[a-z]*.py"):
-        prefixes = f"test_{path.stem}_"
-        if folder == "schedules":
-            prefixes = (prefixes, f"test_schedule_{path.stem}_")
-        if not any(test.startswith(prefixes) for test in tests):
-            assert f"`{path.relative_to(PACKAGE)}`" in table
+def test_map_lists_each_package():
+    packages = {path.parent.name for path in (ROOT / PACKAGE).glob("*/__init__.py")}
+    assert set(re.findall(r"^  (\w+)/ ", DOC_TEXT, re.MULTILINE)) == packages
+
+
+@pytest.mark.parametrize(
+    ("tests", "code"),
+    [
+        ("unit", ""),
+        ("database", ""),
+        ("concurrency", ""),
+        ("admin", "admin"),
+        ("celery", "contrib/celery"),
+    ],
+)
+def test_folders_of_tests_mirror_the_package(tests, code):
+    root = ROOT / "tests" / tests
+    folders = {str(path.parent.relative_to(root)) for path in root.rglob("test_*.py")}
+    strays = {name for name in folders if not (ROOT / PACKAGE / code / name).is_dir()}
+    # These two cover the repository's other files and tests/support.
+    assert strays <= {"repository", "support"}
 
 
 @pytest.mark.django_db(transaction=True)
