@@ -1,7 +1,8 @@
 """The database layer, which holds all code that differs between the supported databases.
 
 Other packages import from here and call vendor-neutral functions such as
-is_transient(), so they rarely name a vendor and never an error code.
+is_transient(), so they rarely name a vendor and never an error code. Begin with
+vendors/base.py for the SQL of a job, and with locks.py for the rules of locking.
 
 Connections are annotated as BaseDatabaseWrapper. Its type stubs lack backend-specific
 attributes such as `mysql_is_mariadb`, so the lines that use one have a `type: ignore`.

@@ -1,4 +1,4 @@
-"""The app's models, split into modules for jobs, waiting lines, queues, schedules and workers."""
+"""The app's models: jobs, waiting lines, queues, schedules and workers. Begin with job.py."""
 
 from django.apps import apps
 

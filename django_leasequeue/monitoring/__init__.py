@@ -1,7 +1,7 @@
 """Monitor the queues with bounded, indexed queries that take no locks.
 
 `figures()` returns the current statistics, `health()` checks them against limits, and
-`overview()` returns everything that the dashboard shows.
+`overview()` returns everything that the dashboard shows. Begin with current.py.
 """
 
 from django_leasequeue.monitoring.current import (

@@ -1,4 +1,7 @@
-"""Utilities for testing tasks, which run jobs in the test's own thread. See docs/testing.md."""
+"""Utilities for testing tasks, which run jobs in the test's own thread.
+
+Begin with run_jobs.py. See docs/testing.md.
+"""
 
 from django_leasequeue.testing.assertions import (
     assert_dispatched,

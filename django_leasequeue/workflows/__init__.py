@@ -2,4 +2,7 @@
 
 A follower is a job that was dispatched with `after`. The jobs that it waits for are its
 predecessors. A group is a label that several jobs share. See docs/workflows.md.
+
+Begin with after.py. db/queries/followers.py unblocks most followers together with a success,
+and followers.py handles the rest.
 """
