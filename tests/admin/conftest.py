@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import GroupWait, Job, Queue
 from django_leasequeue.monitoring import backlog
 from django_leasequeue.states import Blocked
-from tests.admin.actions import confirm_action, request_action
+from tests.admin.action_requests import confirm_action, request_action
 from tests.admin.pages import JOBS, page
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim

@@ -6,7 +6,7 @@ from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import create_step, field_text, get_job_page, page
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task

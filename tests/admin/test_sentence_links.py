@@ -11,7 +11,7 @@ from django.utils.html import strip_tags
 from django_leasequeue import Concurrency
 from django_leasequeue.models import Queue
 from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import JOBS, QUEUES, WORKERS, get_job_page, page
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim

@@ -19,7 +19,7 @@ from django_leasequeue.checks.connection_limit import (
 from django_leasequeue.checks.servers import check_server_product
 from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import run_jobs
-from tests.admin.actions import hidden_fields
+from tests.admin.action_requests import hidden_fields
 from tests.support.old_snapshot import LONG_AGO, TrackingWorker
 
 ADMIN_URL = "/admin/leasequeue"

@@ -18,7 +18,7 @@ from django_leasequeue.admin.actions import job_actions
 from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.utils.time_formats import format_local_time
-from tests.admin.actions import (
+from tests.admin.action_requests import (
     confirm_action,
     confirmation_rows,
     create_job_per_state,

@@ -11,7 +11,7 @@ from django.test import RequestFactory
 from django_leasequeue.admin import JobAdmin
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
-from tests.admin.actions import (
+from tests.admin.action_requests import (
     confirm_action,
     confirmation_rows,
     create_job_per_state,

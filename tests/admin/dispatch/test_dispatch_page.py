@@ -22,7 +22,7 @@ from django_leasequeue.admin.dispatch import dispatch_page
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule, Submission
 from django_leasequeue.testing import run_jobs
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import JOBS, page, page_queries
 from tests.admin.schedules.test_schedule_admin import (
     add_schedule,

@@ -10,7 +10,7 @@ from django_leasequeue.admin.job_list import job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.errors import error_groups, known_errors
-from tests.admin.actions import (
+from tests.admin.action_requests import (
     confirm_action,
     grant_permissions,
     hidden_fields,

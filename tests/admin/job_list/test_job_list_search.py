@@ -10,7 +10,7 @@ from django_leasequeue.admin import base
 from django_leasequeue.admin.job_list import job_search
 from django_leasequeue.jobs import search
 from django_leasequeue.models import Job
-from tests.admin.actions import hidden_fields, request_action
+from tests.admin.action_requests import hidden_fields, request_action
 from tests.admin.pages import (
     JOBS,
     limit_search_to_one_batch,

@@ -26,7 +26,7 @@ from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.utils import time_formats
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import (
     JOBS,
     NOON,

@@ -8,7 +8,7 @@ from django.test import Client
 
 from django_leasequeue.admin.jobs import signal_page
 from django_leasequeue.models import Job
-from tests.admin.actions import (
+from tests.admin.action_requests import (
     confirm_action,
     grant_permissions,
     log_entries,

@@ -7,7 +7,7 @@ from django.test import Client
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, StackRequest
 from django_leasequeue.monitoring import stack_requests
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.support.factories import JobFactory
 
 JOBS = "/admin/leasequeue/job/"

@@ -16,7 +16,7 @@ from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.utils.time_formats import format_local_time
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import (
     JOBS,
     QUEUES,

@@ -14,7 +14,7 @@ from django_leasequeue.models import RunCount
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.monitoring.runs.task_history import DAY, WEEK, TaskHistory
-from tests.admin.actions import grant_permissions
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import JOBS, get_job_page, page, page_queries
 from tests.support.factories import JobFactory
 from tests.support.run_counts import report_runs

@@ -24,7 +24,7 @@ from django_leasequeue.worker.connections.statement_timeout import (
     remove_statement_timeout,
 )
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
-from tests.admin.actions import hidden_fields, request_action
+from tests.admin.action_requests import hidden_fields, request_action
 from tests.admin.pages import JOBS
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory

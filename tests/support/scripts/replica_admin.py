@@ -15,7 +15,7 @@ def main():
 
     from django_leasequeue import every
     from django_leasequeue.models import Job, Queue, Schedule
-    from tests.admin.actions import hidden_fields
+    from tests.admin.action_requests import hidden_fields
     from tests.admin.pages import NOON
     from tests.admin.schedules.test_schedule_admin import schedule_form_data
     from tests.support.factories import JobFactory, make_worker

@@ -14,7 +14,7 @@ from django_leasequeue.jobs.dispatch import dedup_takeover
 from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
-from tests.admin.actions import perform_action
+from tests.admin.action_requests import perform_action
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import (

@@ -9,7 +9,7 @@ from django_leasequeue.jobs.leases import lease
 from django_leasequeue.jobs.leases import settle as settle_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Snoozed, Succeeded
-from tests.admin.actions import confirm_action, request_action
+from tests.admin.action_requests import confirm_action, request_action
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
 from tests.support.job_rows import claim, ids, locked, row

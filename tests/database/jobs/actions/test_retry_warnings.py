@@ -8,7 +8,7 @@ from django.db.models import Q
 from django_leasequeue import Concurrency
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from tests.admin.actions import request_action
+from tests.admin.action_requests import request_action
 from tests.support.factories import JobFactory
 from tests.support.job_rows import expire
 from tests.tasks import add
