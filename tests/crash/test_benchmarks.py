@@ -247,3 +247,10 @@ def test_shares_benchmark():
 def test_on_call_benchmark():
     result = run_benchmark("on_call", "--db", settings.DATABASE, "--jobs", "1000")
     assert len(result.stdout.splitlines()) == 7
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(settings.DATABASE != "sqlite", reason="Always uses SQLite")
+def test_startup_benchmark():
+    table = run_benchmark("startup", "--turns", "1", "--only", "migrate").stdout
+    assert re.search(r"\n\| migrate( \| [\d.]+ s){2} \| [\d.]+ \| [1-9]", table), table
