@@ -27,9 +27,6 @@ class Optimization(NamedTuple):
 
 
 OPTIMIZATIONS = {
-    "one thread": Optimization(
-        "sqlite", "real jobs", "worker.execution.thread_pool.ThreadParker.park_if_due"
-    ),
     "prepared statements": Optimization(
         "postgres", "real jobs", "db.enable_prepared_statements", prefetch=False
     ),
