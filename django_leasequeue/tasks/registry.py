@@ -231,6 +231,14 @@ def get_for_job(name: str, trace_context: Any) -> TaskOptions:
     return task.framework_adapter.get_job_options(trace_context) or task
 
 
+def find_for_job(name: str, trace_context: Any) -> TaskOptions | None:
+    """Like get_for_job(), but return None for an unknown task."""
+    try:
+        return get_for_job(name, trace_context)
+    except UnknownTask:
+        return None
+
+
 def find(name: str) -> TaskOptions | None:
     """Return the task with this name, or None if this process can't import it."""
     if name not in _tasks_by_name:

@@ -22,7 +22,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue.clock import Duration, now, to_seconds
 from django_leasequeue.db import routing
-from django_leasequeue.exceptions import JobFailed, UnknownTask
+from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.dispatch.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
@@ -236,10 +236,7 @@ class InlineWorker:
 
         Return the stored outcome, or None if the run crashed or lost its lease.
         """
-        try:
-            task = registry.get_for_job(job.task, job.trace_context)
-        except UnknownTask:
-            task = None
+        task = registry.find_for_job(job.task, job.trace_context)
         context = InlineContext(job, task, self._skips_sleeps)
         context.database, context.step_store = self._using, InlineStepStore(self._using)
         context.on_progress = partial(self._store_progress, job)
@@ -272,27 +269,18 @@ class InlineWorker:
     def _run_and_store_outcome(self, run: Run) -> str:
         job, context = run.job, run.context
         assert isinstance(context, InlineContext)
-        settled: SettleResult | None = None
         context.inject_fault(faults.BEFORE_TASK, raise_on_crash=False)
         outcome: Outcome | None = None
         if not context.has_crashed:
             begin = partial(self._send_job_started, run)
+            settle = partial(_inject_fault_and_settle, context)
             job.run_began_at, job.thread_id = run.started_at, threading.get_ident()
-            if run.task is not None and run.task.atomic:
-                # Protect the test's transactions from database errors in the task. Skip
-                # the job's own database, where an atomic task already runs in its own
-                # atomic block.
-                with repair_broken_transactions(skip_alias=self._using):
-                    outcome, settled = atomic.run_atomic_task(
-                        job,
-                        context,
-                        using=self._using,
-                        settle=self._build_atomic_outcome_writer(context),
-                        begin=begin,
-                    )
-            else:
-                with repair_broken_transactions():
-                    outcome = runner.run_task(job, context, begin)
+            is_atomic = run.task is not None and run.task.atomic
+            # Protect the test's transactions from database errors in the task. On the job's
+            # own database, an atomic task already runs in its own atomic block.
+            with repair_broken_transactions(self._using if is_atomic else None):
+                outcome = runner.run_task(job, context, begin, settle)
+            if not is_atomic:
                 context.inject_fault(faults.AFTER_TASK, raise_on_crash=False)
         if context.has_crashed or outcome is None:
             self._jobs.release(
@@ -300,10 +288,10 @@ class InlineWorker:
             )
             return CRASHED
         job.record_run_duration()
-        if run.task is not None and run.task.before_outcome is not None:
+        if run.has_outcome_hook:
             with repair_broken_transactions():
-                outcome, settled = store_with_writes(run, outcome, self._using)
-        if settled is None:
+                outcome = store_with_writes(run, outcome, self._using)
+        if (settled := context.settle_result) is None:
             settled = self._jobs.settle([(job, outcome)])[0]
         return callbacks.record_run_end(run, outcome, settled)
 
@@ -311,15 +299,10 @@ class InlineWorker:
         with repair_broken_transactions():
             callbacks.send_job_started(run.job, run.task, self._using)
 
-    def _build_atomic_outcome_writer(
-        self, context: InlineContext
-    ) -> Callable[[ClaimedJob, Outcome], SettleResult]:
-        def settle(job: ClaimedJob, outcome: Outcome) -> SettleResult:
-            context.inject_fault(faults.AFTER_TASK, raise_on_crash=True)
-            job.record_run_duration()
-            return self._jobs.settle([(job, outcome)], with_writes=True)[0]
 
-        return settle
+def _inject_fault_and_settle(context: InlineContext, *args: Any) -> SettleResult:
+    context.inject_fault(faults.AFTER_TASK, raise_on_crash=True)
+    return atomic.settle_with_writes(*args)
 
 
 def _raise_job_failure(job: Job) -> None:

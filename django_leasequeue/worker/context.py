@@ -46,9 +46,9 @@ from django_leasequeue.workflows.predecessors import (
 )
 
 if TYPE_CHECKING:
+    from django_leasequeue.jobs.leases.settle import SettleResult
     from django_leasequeue.models import Job
 
-if TYPE_CHECKING:
     DjangoContext = object
 else:
     try:
@@ -119,6 +119,9 @@ class JobContext(DjangoContext):
     is_settled = False
     #: Internal: the outcome of an atomic task, once its transaction has committed.
     committed: Outcome | None = None
+    #: Internal: None unless the run has tried to store its own outcome. If the status is
+    #: LOST, the run's writes were rolled back, and the outcome must not be stored.
+    settle_result: SettleResult | None = None
     #: Internal: the callback that receives the job just before interrupt() interrupts it.
     on_interrupt: Callable[[ClaimedJob], None] | None = None
     #: Internal: whether interrupt() has interrupted the task.

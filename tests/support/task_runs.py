@@ -6,6 +6,7 @@ import json
 import threading
 import uuid
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from unittest import mock
 
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
@@ -65,6 +66,14 @@ def run(function, *args, options=None, job=None, context=None, **fields):
     job = job or make_claimed_job(*args, **fields)
     with registered_task(function, **(options or {})):
         return runner.run_task(job, context or make_context(job))
+
+
+def run_atomic_task(job, context, settle):
+    """Run the job of an atomic task, and store its success with `settle(job, outcome)`."""
+    outcome = runner.run_task(
+        job, context, settle=lambda job, outcome, using: settle(job, outcome)
+    )
+    return SimpleNamespace(outcome=outcome, store_result=context.settle_result)
 
 
 def arun(function, *args, options=None, job=None, context=None, **fields):

@@ -32,6 +32,7 @@ from django_leasequeue.worker.connections.job_connections import (
     wait_for_queue_item,
 )
 from django_leasequeue.worker.connections.sessions import CONNECTION_IDLE_SECONDS
+from django_leasequeue.worker.interruption.timeout import RunTimeLimit
 from django_leasequeue.worker.liveness import ThreadWatch, get_current_thread_runs
 from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.run.stacks import call_in_helper_thread
@@ -215,10 +216,11 @@ class AsyncTaskConnections(Executor):
 
     Inside the block, asgiref passes the task's sync_to_async() calls to this executor.
     It runs them all in one thread, and cleans up that thread's connections on exit.
+    Their queries are cancelled if the task exceeds `limit`.
     """
 
-    def __init__(self, threads: DatabaseThreadPool) -> None:
-        self._thread_pool = threads
+    def __init__(self, threads: DatabaseThreadPool, limit: RunTimeLimit) -> None:
+        self._thread_pool, self._time_limit = threads, limit
         self._thread_sensitive_context: Any = ThreadSensitiveContext()
         self._database_thread: ThreadPoolExecutor | None = None
         self._job_connections = JobConnections()
@@ -239,7 +241,12 @@ class AsyncTaskConnections(Executor):
                 _call_with_stall_detection,
                 self._job_connections.__enter__,
             )
-        return self._database_thread.submit(call, *args, **kwargs)
+
+        def call_with_tracking() -> Any:
+            with self._time_limit.track_connections():
+                return call(*args, **kwargs)
+
+        return self._database_thread.submit(call_with_tracking)
 
     async def __aexit__(self, kind: Any, error: Any, trace: Any) -> None:
         get_thread_sensitive_executors().pop(self._thread_sensitive_context, None)

@@ -15,11 +15,9 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.jobs.rows import events
-from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Released
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.steps.run.store import StepStore
@@ -48,7 +46,6 @@ from django_leasequeue.worker.reporting.log import (
     logger,
 )
 from django_leasequeue.worker.run import (
-    atomic,
     callbacks,
     leftover_state,
     middleware,
@@ -66,7 +63,6 @@ from django_leasequeue.worker.run.outcome_rules import (
 )
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from django_leasequeue.worker.stopping import StopState
-from django_leasequeue.worker.threads import without_tracing
 
 # Seconds to wait at shutdown for threads to close their database connections.
 _THREAD_JOIN_TIMEOUT_SECONDS = 5.0
@@ -344,10 +340,7 @@ class Executor:
             run.context.lose("the worker stopped")
             if (success := run.context.committed) is not None:
                 self._runs_in_commit_hooks_count += 1
-                written = SettleResult(SettleStatus.WRITTEN)
-                self._on_outcomes_stored(
-                    [(run, callbacks.record_run_end(run, success, written))]
-                )
+                self._end_settled_run(run, success, SettleResult(SettleStatus.WRITTEN))
             elif release:
                 why = None if run.started_at is None else reason
                 self._outcome_writer.queue_outcome(run, Released(why=why))
@@ -385,10 +378,7 @@ class Executor:
         return running_callbacks
 
     def _create_run(self, job: ClaimedJob, received_at: float) -> Run:
-        try:
-            task = registry.get_for_job(job.task, job.trace_context)
-        except UnknownTask:
-            task = None  # The runner handles an unknown task.
+        task = registry.find_for_job(job.task, job.trace_context)
         limit = self.timeout_policy.create_time_limit(job, task)
         context = JobContext(job, task, self._is_stopping, limit)
         context.step_store, context.database = self._step_store, self._database
@@ -407,22 +397,17 @@ class Executor:
         if not self._try_start_run(run):
             return
         try:
-            if run.task is not None and run.task.atomic:
-                self._run_atomic_task(run)
-            else:
-                begin = partial(self._before_task, run)
-                outcome, settled = runner.run_task(run.job, run.context, begin), None
-                if run.task is not None and run.task.before_outcome is not None:
-                    if isinstance(outcome, Failed):
-                        # A crash in the hook must count, even if the task wasn't called.
-                        assert run.job_table_index is not None
-                        self._supervisor_link.report_job_started(
-                            run.job, run.job_table_index
-                        )
-                    outcome, settled = outcome_writes.store_with_writes(
-                        run, outcome, self._database
-                    )
-                self._end_run(run, outcome, settled)
+            begin = partial(self._before_task, run)
+            outcome = runner.run_task(run.job, run.context, begin)
+            if run.has_outcome_hook:
+                if isinstance(outcome, Failed):
+                    # A crash in the hook must count, even if the task wasn't called.
+                    self._report_start_to_supervisor(run)
+                outcome = outcome_writes.store_with_writes(run, outcome, self._database)
+            if (settled := run.context.settle_result) is None:
+                self._submit_outcome(run, outcome)
+            elif self._held_runs.mark_outcome_decided(run):
+                self._end_settled_run(run, outcome, settled)
         except BaseException as error:
             self._submit_outcome(run, _handle_internal_error(run, error))
         finally:
@@ -481,35 +466,12 @@ class Executor:
             self._has_woken_loop = True
             self._wake_worker_loop()
 
-    def _run_atomic_task(self, run: Run) -> None:
-        """Run a task that has atomic=True.
-
-        The job is marked as succeeded in the same transaction as the task's own writes.
-        """
-        outcome, settled = atomic.run_atomic_task(
-            run.job,
-            run.context,
-            using=self._database,
-            settle=self._store_outcome_now,
-            begin=partial(self._before_task, run),
-        )
-        self._end_run(run, outcome, settled)
-
-    def _end_run(
-        self, run: Run, outcome: Outcome, settled: SettleResult | None
+    def _end_settled_run(
+        self, run: Run, outcome: Outcome, result: SettleResult
     ) -> None:
-        if settled is None:
-            self._submit_outcome(run, outcome)
-        elif self._held_runs.mark_outcome_decided(run):
-            self._on_outcomes_stored(
-                [(run, callbacks.record_run_end(run, outcome, settled))]
-            )
-
-    def _store_outcome_now(self, job: ClaimedJob, outcome: Outcome) -> SettleResult:
-        jobs = Job.objects.using(self._database)
-        job.record_run_duration()
-        with without_tracing():
-            return jobs.settle([(job, outcome)], with_writes=True)[0]
+        """End a run that has stored its own outcome, or has found its lease lost."""
+        label = callbacks.record_run_end(run, outcome, result)
+        self._on_outcomes_stored([(run, label)])
 
     async def _run_async_job_with_stall_watch(self, run: Run) -> None:
         watched = ThreadWatch([run], asyncio.current_task()).start()
@@ -548,10 +510,13 @@ class Executor:
     def _report_job_start(self, run: Run) -> None:
         # Report the start first, so that the supervisor knows the job ran if it crashes
         # the process.
-        assert run.job_table_index is not None
-        self._supervisor_link.report_job_started(run.job, run.job_table_index)
+        self._report_start_to_supervisor(run)
         log_job_start(run.job)
         output.wait_for_output_backlog()
+
+    def _report_start_to_supervisor(self, run: Run) -> None:
+        assert run.job_table_index is not None
+        self._supervisor_link.report_job_started(run.job, run.job_table_index)
 
     def _submit_outcome(self, run: Run, outcome: Outcome) -> None:
         """Queue a run's outcome for storing, unless its job has already been released."""

@@ -59,6 +59,12 @@ class Run:
         """Whether the task is `async def` and so runs in the event loop."""
         return self.task is not None and self.task.is_async
 
+    @property
+    def has_outcome_hook(self) -> bool:
+        """Whether the task's `before_outcome` hook follows this run."""
+        task = self.task
+        return bool(task and task.before_outcome and not (task.atomic or task.is_async))
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KilledRun:

@@ -1,1 +1,1 @@
-"""One run of a job: its task, middleware, outcome and callbacks. Begin with runner.py."""
+"""One run of a job: its task, middleware, outcome and callbacks. Begin with lifecycle.py."""

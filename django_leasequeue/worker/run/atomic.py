@@ -11,11 +11,9 @@ writes. That outcome is stored afterwards, as for any other task.
 import random
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
 from datetime import timedelta
-from typing import NamedTuple
 
-from django.db import Error, connections, transaction
+from django.db import Error, connections, router, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db.transactions import read_committed_transaction
@@ -31,7 +29,6 @@ from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
 from django_leasequeue.tasks import origins
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.worker.connections.job_connections import JobConnections
-from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import get_redactor, redact_error
 from django_leasequeue.worker.liveness import (
     StallDetectionPause,
@@ -41,23 +38,13 @@ from django_leasequeue.worker.liveness import (
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
-from django_leasequeue.worker.run.log_capture import LoggingForJob
-from django_leasequeue.worker.run.middleware import (
-    MiddlewareStack,
-    get_middleware_stack,
-)
+from django_leasequeue.worker.run.lifecycle import RunLifecycle
 from django_leasequeue.worker.run.outcome_rules import (
     build_error_entry,
     failed_attempt_outcome,
-    strip_traceback_locals,
     timeout_outcome,
 )
-from django_leasequeue.worker.run.runner import (
-    TaskCall,
-    execute_task,
-    internal_error_outcome,
-    prepare_task_call,
-)
+from django_leasequeue.worker.threads import without_tracing
 
 # If a transient database error rolls back a task that had succeeded, the job is retried
 # without using up an attempt. These constants limit the number of such retries in a
@@ -68,88 +55,46 @@ _MAX_RETRY_DELAY_SECONDS = 2.0
 # job's row is locked.
 _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.5
 
-
-class AtomicRunResult(NamedTuple):
-    """The outcome of an atomic task's run, and whether that outcome has been stored.
-
-    `store_result` is one of:
-
-    - None: the caller still has to store the outcome.
-    - A result with the status WRITTEN: the outcome is already stored.
-    - A result with the status LOST: the run no longer owned the job. The task's writes
-      were rolled back, and the outcome must not be stored.
-    """
-
-    outcome: Outcome
-    store_result: SettleResult | None
+# A function that stores an outcome on the database with the given alias. It must write in
+# the current thread, and may raise database errors.
+Settle = Callable[[ClaimedJob, Outcome, str], SettleResult]
 
 
-def run_atomic_task(
-    job: ClaimedJob,
-    context: JobContext,
-    *,
-    using: str,
-    settle: Callable[[ClaimedJob, Outcome], SettleResult],
-    begin: Callable[[], None] | None = None,
-) -> AtomicRunResult:
-    """Run an atomic task, and mark its job as succeeded in the same transaction. Never raises.
-
-    `using` is the alias of the job's database. `settle(job, outcome)` is the function
-    that stores the outcome. It must write to that database in the current thread, and
-    may raise database errors. `begin()` is called just before the task.
-    """
-    try:
-        call = prepare_task_call(job, context)
-        if not isinstance(call, TaskCall):
-            return AtomicRunResult(call, None)
-        with LoggingForJob(job):
-            if begin is not None:
-                begin()
-            # Middleware runs outside the task's transaction, so that a database error in
-            # middleware can't break that transaction.
-            middleware = get_middleware_stack(job, context)
-            job_connections = JobConnections()
-            with middleware or nullcontext():
-                try:
-                    with job_connections:
-                        result = _AtomicTaskRun(
-                            job, context, call, middleware, using, settle
-                        ).run()
-                        if context.limit.is_exceeded or context.was_interrupted:
-                            job_connections.close_connections_on_exit()
-                finally:
-                    context.limit.end()
-        strip_traceback_locals(result.outcome)
-        return result
-    except Exception as error:
-        return AtomicRunResult(internal_error_outcome(job, error), None)
+def settle_with_writes(job: ClaimedJob, outcome: Outcome, using: str) -> SettleResult:
+    """Store an outcome in this thread's open transaction."""
+    job.record_run_duration()
+    with without_tracing():
+        return Job.objects.using(using).settle([(job, outcome)], with_writes=True)[0]
 
 
 class _RollbackRequested(Exception):
     """Raised to leave the atomic block and roll back its transaction."""
 
 
-class _AtomicTaskRun:
+class AtomicTaskRun:
     """One run of an atomic task, from the start of its transaction to the commit or rollback."""
 
     def __init__(
         self,
-        job: ClaimedJob,
-        context: JobContext,
-        call: TaskCall,
-        middleware: MiddlewareStack | None,
-        using: str,
-        settle: Callable[[ClaimedJob, Outcome], SettleResult],
+        lifecycle: RunLifecycle,
+        execute: Callable[[RunLifecycle], Outcome],
+        settle: Settle,
     ) -> None:
-        self.job, self.context, self.task_call = job, context, call
-        self.middleware = middleware
-        self.using, self.store_outcome = using, settle
+        self.job, self.context = lifecycle.job, lifecycle.context
+        self.lifecycle, self.execute, self.settle = lifecycle, execute, settle
+        self.using = self.context.database or router.db_for_write(Job)
         # This placeholder is replaced once the task has been called.
         self.outcome: Outcome = Released()
-        self.store_result: SettleResult | None = None
 
-    def run(self) -> AtomicRunResult:
+    def run(self) -> Outcome:
         """Call the task, then store its success and commit, or else roll back."""
+        with JobConnections() as job_connections:
+            self._run_transaction()
+            if self.context.limit.is_exceeded or self.context.was_interrupted:
+                job_connections.close_connections_on_exit()
+        return self.outcome
+
+    def _run_transaction(self) -> None:
         try:
             # ExitForkedProcesses exits any process that the task forks. It must enclose the
             # whole transaction, since the task's on_commit() callbacks may fork too.
@@ -168,19 +113,16 @@ class _AtomicTaskRun:
         # An on_commit() callback may raise anything, even SystemExit.
         except BaseException as error:
             self._handle_transaction_error(error)
-        return AtomicRunResult(self.outcome, self.store_result)
 
     def _call_task_and_store_success(self) -> None:
         # An error at commit time may come from the commit itself or from one of the
         # task's on_commit() callbacks. To distinguish the two, register a callback that
         # runs before the task's and records that the commit succeeded.
         transaction.on_commit(self._on_commit, using=self.using)
-        self.outcome = execute_task(
-            self.middleware, self.job, self.context, self.task_call
-        )
+        self.outcome = self.execute(self.lifecycle)
         if isinstance(self.outcome, Succeeded):
-            self.store_result = self._store_success()
-            if self.store_result.write_status is SettleStatus.WRITTEN:
+            self.context.settle_result = self._store_success()
+            if self.context.settle_result.write_status is SettleStatus.WRITTEN:
                 # Record that the run no longer needs its lease, and do so before the
                 # commit. After the commit, a lease renewal would find no running job
                 # and wrongly report the lease as lost.
@@ -196,7 +138,7 @@ class _AtomicTaskRun:
         transaction_renewal.renew_lease_if_due(self.job, self.context)
         pause = _INITIAL_BACKOFF_SECONDS
         while True:
-            settled = self.store_outcome(self.job, self.outcome)
+            settled = self.settle(self.job, self.outcome, self.using)
             if settled.write_status is not SettleStatus.BUSY:
                 return settled
             with StallDetectionPause():
@@ -223,7 +165,7 @@ class _AtomicTaskRun:
                 error=redact_error(self.job, error),
             )
         else:
-            self.store_result, self.context.is_settled = None, False
+            self.context.settle_result, self.context.is_settled = None, False
             self.outcome = self._get_outcome_after_rollback(error)
 
     def _job_row_shows_commit(self) -> bool:
@@ -250,7 +192,7 @@ class _AtomicTaskRun:
         if self.context.limit.was_interrupted:
             # The task was interrupted at its timeout, which can break the connection.
             # Report a timeout rather than a database outage.
-            return timeout_outcome(self.job, self.task_call.task, self.context, error)
+            return timeout_outcome(self.job, self.lifecycle.task, self.context, error)
         connection = connections[self.using]
         self.context.lost_database |= db.is_caused_by_outage(error, self.using)
         database_causes = (
@@ -270,4 +212,4 @@ class _AtomicTaskRun:
             ):
                 wait = timedelta(seconds=random.uniform(0, _MAX_RETRY_DELAY_SECONDS))
                 return RetryLater(wait, entry, counted=False)
-        return failed_attempt_outcome(self.job, self.task_call.task, error)
+        return failed_attempt_outcome(self.job, self.lifecycle.task, error)

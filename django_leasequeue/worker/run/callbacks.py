@@ -9,8 +9,8 @@ Exceptions from receivers and callbacks are logged and don't affect the job.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Set
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Set
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from inspect import isawaitable
 from queue import Empty
@@ -49,6 +49,7 @@ from django_leasequeue.worker.reporting.log import (
     logger,
 )
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.lifecycle import parse_arguments
 from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 
@@ -322,17 +323,21 @@ def run_callbacks(
             _call_callback_and_log_errors(callback, job, outcome)
 
 
+@contextmanager
+def hook_environment(job: ClaimedJob) -> Iterator[None]:
+    """Set up and clean up the thread for a job's callback or `before_outcome` hook."""
+    origin = origins.dispatched_by(origins.format_job_origin(job.id))
+    # If the block leaves a transaction open, JobConnections rolls it back so that it
+    # can't affect the next callback.
+    with JobConnections(), ExitForkedProcesses(), origin:
+        yield
+
+
 def _call_callback_and_log_errors(
     callback: Callback, job: ClaimedJob, outcome: Outcome
 ) -> None:
     try:
-        # If the callback leaves a transaction open, JobConnections rolls it back so
-        # that it can't affect the next callback.
-        with (
-            JobConnections(),
-            ExitForkedProcesses(),
-            origins.dispatched_by(origins.format_job_origin(job.id)),
-        ):
+        with hook_environment(job):
             _call_callback(callback, build_ended_run(job, outcome))
     except BaseException as error:  # A callback may raise anything, even SystemExit.
         text = ": its callback %s raised %s; the job's outcome is not affected."
@@ -378,8 +383,7 @@ def call_before_outcome(
     try:
         if not isinstance(outcome, Failed):
             return hook(run.context, None)
-        origin = origins.dispatched_by(origins.format_job_origin(job.id))
-        with JobConnections(), ExitForkedProcesses(), LoggingForJob(job), origin:
+        with hook_environment(job), LoggingForJob(job):
             write = hook(run.context, build_ended_run(job, outcome))
             if write is not None and is_stored:
                 write()
@@ -431,10 +435,9 @@ def _parse_json_or_none(text: str, expected_type: type) -> Any:
     get its callback.
     """
     try:
-        value = serialization.load(text)
+        return parse_arguments(text, "values", expected_type)
     except (TypeError, ValueError):
         return None
-    return value if isinstance(value, expected_type) else None
 
 
 def get_callback(task: TaskOptions | None, outcome: Outcome) -> Callback | None:

@@ -20,13 +20,10 @@ from django_leasequeue.jobs.leases.settle import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, Released, RetryLater
-from django_leasequeue.tasks import origins
-from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.reporting.log import log_job_message, logger
-from django_leasequeue.worker.run.callbacks import call_before_outcome
-from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.callbacks import call_before_outcome, hook_environment
 from django_leasequeue.worker.run.outage_retry import retry_during_outage
 from django_leasequeue.worker.run.outcome_rules import (
     get_max_recoveries,
@@ -37,18 +34,15 @@ from django_leasequeue.worker.run.outcome_rules import (
 _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.01, 1.0
 
 
-def store_with_writes(
-    run: Run, outcome: Outcome, using: str
-) -> tuple[Outcome, SettleResult | None]:
-    """Return the final outcome, with its SettleResult unless the caller has to store it."""
+def store_with_writes(run: Run, outcome: Outcome, using: str) -> Outcome:
+    """Call the hook and return the final outcome. Storing it sets `context.settle_result`."""
     job, task = run.job, run.task
-    if task is None or task.before_outcome is None:
-        return outcome, None
+    assert task is not None
     job.record_run_duration()
     # Once the task has used up its recoveries, the hook gets its own to report that.
     max_crashes = get_max_recoveries(job, task) + 1 + conf.max_recoveries(job.queue)
     if job.lost_alone > max_crashes:
-        return outcome, None
+        return outcome
     # If the writes are rejected, the job fails, and the hook gets to report that.
     for _ in range(2):
         write = call_before_outcome(run, outcome)
@@ -56,26 +50,24 @@ def store_with_writes(
         if write is None or is_repeated or isinstance(outcome, Released):
             break
         if run.context.lease_lost:
-            return Released(lost=True), None
+            return Released(lost=True)
         try:
-            with (
-                JobConnections(),
-                ExitForkedProcesses(),
-                origins.dispatched_by(origins.format_job_origin(job.id)),
-            ):
+            with hook_environment(job):
                 commit = partial(_commit, run, outcome, write, using)
-                return outcome, retry_during_outage(run.context, commit)
+                run.context.settle_result = retry_during_outage(run.context, commit)
+            break
         except JobRunAborted:
-            return Released(lost=True), None
+            return Released(lost=True)
         except Exception as error:
             text = ": the writes that belong to its outcome failed."
             log_job_message(logger.error, job, text, error=redact_error(job, error))
             if run.context.committed is not None:
                 # The error came from an on_commit() callback.
-                return outcome, SettleResult(SettleStatus.WRITTEN)
+                run.context.settle_result = SettleResult(SettleStatus.WRITTEN)
+                break
             if not isinstance(outcome, Failed):
                 outcome = permanent_failure_outcome(job, error)
-    return outcome, None
+    return outcome
 
 
 def _commit(

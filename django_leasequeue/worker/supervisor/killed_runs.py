@@ -18,7 +18,7 @@ from django.db.models import ExpressionWrapper, F, TextField
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.exceptions import JobTimeout, UnknownTask
+from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import SettleStatus
@@ -231,10 +231,7 @@ def load_killed_run(killed: KilledRun, database: str) -> Run | None:
         # The job has been restarted since, so its original arguments are unknown. "" is
         # invalid JSON, which makes the callbacks receive None.
         job.args = job.kwargs = ""
-    try:
-        task = registry.get_for_job(job.task, job.trace_context)
-    except UnknownTask:
-        task = None
+    task = registry.find_for_job(job.task, job.trace_context)
     run = Run(job, task, JobContext(job, task, Event()))
     run.is_outcome_decided, run.stored_outcome = True, killed.outcome
     return run

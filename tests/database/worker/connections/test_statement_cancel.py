@@ -19,12 +19,17 @@ from django_leasequeue.worker.connections.cancel_requests import (
     identify_session,
 )
 from django_leasequeue.worker.connections.statement_cancel import StatementCanceller
-from django_leasequeue.worker.run import atomic
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
-from tests.support.task_runs import arun, make_claimed_job, registered_task, run
+from tests.support.task_runs import (
+    arun,
+    make_claimed_job,
+    registered_task,
+    run,
+    run_atomic_task,
+)
 from tests.support.time_limits import SlowStatement, manual_limit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -66,9 +71,7 @@ def run_atomic(task, limit):
     job = make_claimed_job()
     with registered_task(task, atomic=True, timeout=1):
         context = limit.context(job)
-        return atomic.run_atomic_task(
-            job, context, using="default", settle=None
-        ).outcome
+        return run_atomic_task(job, context, settle=None).outcome
 
 
 def run_in_transaction(task, limit):

@@ -551,11 +551,12 @@ def test_abandoned_run_stores_no_outcome(announcement):
 def test_abandoned_atomic_run_reports_no_outcome(monkeypatch):
     working = ExecutorHarness()
 
-    def run_atomic_task(*args, **kwargs):
+    def run_atomic_task(self):
         assert working.executor.abandon_running_jobs(release=False) == 1
-        return atomic.AtomicRunResult(Succeeded(), SettleResult(SettleStatus.WRITTEN))
+        self.context.settle_result = SettleResult(SettleStatus.WRITTEN)
+        return Succeeded()
 
-    monkeypatch.setattr(atomic, "run_atomic_task", run_atomic_task)
+    monkeypatch.setattr(atomic.AtomicTaskRun, "run", run_atomic_task)
     worker_tasks.write_then_wait.dispatch("", "")
     working.start_all()
     eventually(lambda: working.executor.free_capacity == 1)

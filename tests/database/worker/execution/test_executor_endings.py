@@ -24,7 +24,7 @@ from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, paused
 from tests.support.job_rows import claim, row, temporary_task
-from tests.support.task_runs import make_context
+from tests.support.task_runs import make_context, run_atomic_task
 from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -81,7 +81,7 @@ def test_no_lost_lease_is_reported_after_commit(
             book, name="tests.book", atomic=True, takes_context=True
         ) as task,
         paused(
-            Project if held_in == "callback" else atomic._AtomicTaskRun, held_in
+            Project if held_in == "callback" else atomic.AtomicTaskRun, held_in
         ) as pause,
     ):
         task.dispatch()
@@ -127,9 +127,7 @@ def run_atomic(function):
         task.dispatch()
         [job] = claim()
         context = make_context(job)
-        return atomic.run_atomic_task(
-            job, context, using="default", settle=settle
-        ), context
+        return run_atomic_task(job, context, settle=settle), context
 
 
 @pytest.mark.parametrize("retention", [3600, 0])

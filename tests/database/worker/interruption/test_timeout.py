@@ -15,7 +15,7 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.interruption.timeout import DeadlineThread, RunTimeLimit
 from django_leasequeue.worker.reporting.drain import DrainProgress
-from django_leasequeue.worker.run import atomic, runner
+from django_leasequeue.worker.run import runner
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
@@ -31,6 +31,7 @@ from tests.support.task_runs import (
     make_claimed_job,
     make_context,
     registered_task,
+    run_atomic_task,
 )
 from tests.support.tasks import timeout_tasks
 from tests.support.workers import options
@@ -71,9 +72,7 @@ def test_atomic_task_that_times_out_is_rolled_back(deadlines):
     JobFactory(task=TASK_NAME, args=[])
     job = claim()
     with registered_task(write_then_loop, atomic=True, timeout=SHORT_TIMEOUT):
-        ended = atomic.run_atomic_task(
-            job, context_with_timeout(job, deadlines), using="default", settle=None
-        )
+        ended = run_atomic_task(job, context_with_timeout(job, deadlines), settle=None)
     assert ended.store_result is None
     assert ended.outcome.error["exception_class"] == TIMED_OUT
     assert not Effect.objects.exists()
@@ -92,9 +91,7 @@ def test_atomic_task_that_returns_too_late_is_rolled_back():
     with registered_task(
         write_too_late, atomic=True, timeout=SHORT_TIMEOUT, takes_context=True
     ):
-        ended = atomic.run_atomic_task(
-            job, context_with_timeout(job, None), using="default", settle=None
-        )
+        ended = run_atomic_task(job, context_with_timeout(job, None), settle=None)
     assert isinstance(ended.outcome, Failed)
     assert not Effect.objects.exists()
 

@@ -31,7 +31,7 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.worker.run import atomic
+from django_leasequeue.worker.run import runner
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import (
@@ -41,7 +41,13 @@ from tests.support.helpers import (
     worker_environment,
 )
 from tests.support.job_rows import connection_lost_error, deadlock_error
-from tests.support.task_runs import TASK_NAME, claim, make_context, registered_task
+from tests.support.task_runs import (
+    TASK_NAME,
+    claim,
+    make_context,
+    registered_task,
+    run_atomic_task,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -70,9 +76,7 @@ def create_claimed_job(**fields):
 def run(function, *, job=None, settle=settle, context=None, **options):
     job = job or create_claimed_job()
     with registered_task(function, atomic=True, **options):
-        return atomic.run_atomic_task(
-            job, context or make_context(job), using="default", settle=settle
-        )
+        return run_atomic_task(job, context or make_context(job), settle=settle)
 
 
 def test_success_is_committed_with_task_writes():
@@ -501,8 +505,7 @@ KILL_BEFORE_COMMIT_SCRIPT = """
     import django
     django.setup()
     from django_leasequeue.models.job import Job
-    from django_leasequeue.worker.run import atomic
-    from tests.support.task_runs import claim, make_context, registered_task
+    from tests.support.task_runs import claim, make_context, registered_task, run_atomic_task
     from tests.models import Effect
 
     def task():
@@ -515,8 +518,8 @@ KILL_BEFORE_COMMIT_SCRIPT = """
 
     job = claim()
     with registered_task(task, atomic=True):
-        atomic.run_atomic_task(
-            job, make_context(job), using="default", settle=settle_then_die
+        run_atomic_task(
+            job, make_context(job), settle=settle_then_die
         )
 """
 
@@ -550,7 +553,7 @@ def test_internal_worker_error_is_failed_attempt(monkeypatch, caplog):
         raise RuntimeError("a fault of ours")
 
     job = create_claimed_job()
-    monkeypatch.setattr(atomic, "prepare_task_call", broken)
+    monkeypatch.setattr(runner, "prepare_run", broken)
     result = run(create_effect, job=job, settle=refuse)
     assert isinstance(result.outcome, Failed)
     assert result.store_result is None

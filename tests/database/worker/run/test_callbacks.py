@@ -197,7 +197,7 @@ def test_no_callback_for_run_rolled_back_by_deadlock(working, monkeypatch):
     def undone(attempt):
         raise deadlock_error()
 
-    monkeypatch.setattr(atomic._AtomicTaskRun, "_call_task_and_store_success", undone)
+    monkeypatch.setattr(atomic.AtomicTaskRun, "_call_task_and_store_success", undone)
     with (
         temporary_task(
             echo, name="example.atomic", atomic=True, timeout=60, **ALL_CALLBACKS

@@ -16,7 +16,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.signals import job_settled, job_started
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.run import atomic, callbacks, runner
+from django_leasequeue.worker.run import callbacks, runner
 from django_leasequeue.worker.run.callbacks import run_callbacks
 from tests.support.factories import JobFactory
 from tests.support.task_runs import (
@@ -27,6 +27,7 @@ from tests.support.task_runs import (
     make_context,
     registered_task,
     run,
+    run_atomic_task,
 )
 
 pytestmark = [
@@ -174,7 +175,5 @@ def test_fork_in_on_commit_of_atomic_task():
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
     with registered_task(task, atomic=True), exit_if_forked():
-        ended = atomic.run_atomic_task(
-            job, make_context(job), using="default", settle=settle
-        )
+        ended = run_atomic_task(job, make_context(job), settle=settle)
     assert (ended.outcome, exit_codes) == (Succeeded("null"), [0])

@@ -14,7 +14,7 @@ from django.test import override_settings
 
 from django_leasequeue import Discard
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
-from django_leasequeue.worker.run import atomic, middleware
+from django_leasequeue.worker.run import middleware
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.task_runs import (
@@ -26,6 +26,7 @@ from tests.support.task_runs import (
     make_context,
     registered_task,
     run,
+    run_atomic_task,
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -151,9 +152,7 @@ def run_atomic(function, **fields):
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
     with registered_task(function, atomic=True, timeout=60):
-        ended = atomic.run_atomic_task(
-            job, make_context(job), using="default", settle=settle
-        )
+        ended = run_atomic_task(job, make_context(job), settle=settle)
     return ended.outcome
 
 

@@ -1,0 +1,166 @@
+"""Set up and clean up a run, whichever kind its task is and whoever runs the job."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from django_leasequeue.exceptions import UnknownTask
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.outcomes import Outcome, Succeeded
+from django_leasequeue.tasks import origins, registry
+from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.arguments import (
+    may_have_annotated_values,
+    rebuild_arguments,
+)
+from django_leasequeue.worker.connections.job_connections import JobConnections
+from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.interruption.program_marks import set_thread_owner
+from django_leasequeue.worker.run import leftover_state
+from django_leasequeue.worker.run.log_capture import LoggingForJob
+from django_leasequeue.worker.run.middleware import get_middleware_stack
+from django_leasequeue.worker.run.outcome_rules import (
+    failed_attempt_outcome,
+    get_max_recoveries,
+    get_outcome_for_exception,
+    get_outcome_for_return_value,
+    open_transaction_outcome,
+    too_many_crashes_outcome,
+    unknown_task_outcome,
+)
+
+
+class RunLifecycle:
+    """The stages that every run passes. runner.py calls the methods in this order.
+
+    A timeout only interrupts `function()`, which is the task bound to its arguments.
+    For an `async def` task the methods run in the event loop, so they must not block.
+    """
+
+    def __init__(
+        self,
+        job: ClaimedJob,
+        context: JobContext,
+        task: TaskOptions,
+        function: Callable[[], Any],
+    ) -> None:
+        self.job, self.context, self.task, self.function = job, context, task, function
+        self.middleware = get_middleware_stack(job, context)
+        self._logging = LoggingForJob(job)
+
+    def __enter__(self) -> None:
+        """Begin the run, before job_started and the middleware."""
+        self._logging.__enter__()
+
+    def before_task(self) -> None:
+        """Prepare the task's thread or coroutine, inside the middleware and any transaction."""
+        origin = origins.format_job_origin(self.job.id)
+        self._previous_origin = origins.set_dispatch_origin(origin)
+        if self.task.is_async:
+            self.context.main_task = asyncio.current_task()
+        else:
+            self._previous_thread_owner = set_thread_owner(self.job)
+        self.context.limit.start()
+
+    def handle_return(self, value: Any) -> Outcome:
+        """Return the outcome of a task that has returned."""
+        self.context.limit.record_task_end()
+        return get_outcome_for_return_value(self.job, self.task, self.context, value)
+
+    def handle_exception(
+        self, error: BaseException, caller: asyncio.Task[Any] | None = None
+    ) -> Outcome:
+        """Return the outcome of a task that has raised, or re-raise if `caller` was cancelled."""
+        self.context.limit.record_task_end()
+        if self.middleware is not None:
+            self.middleware.task_error = error
+        if caller and caller.cancelling() and isinstance(error, asyncio.CancelledError):
+            raise error
+        leftover_state.replace_process_if_spoiled()
+        return get_outcome_for_exception(self.job, self.task, self.context, error)
+
+    def after_task(self) -> None:
+        """Undo before_task(), once the task and its steps have ended."""
+        # A timed-out run still has to close its database connections, and that can hang, so
+        # the limit stays active until then. For example, the interrupted task may have left a
+        # lock held, or one of its sync_to_async() calls may still be running.
+        if not self.context.limit.is_exceeded:
+            self.context.limit.end()
+        if self.task.is_async:
+            self.context.main_task = None
+        else:
+            set_thread_owner(self._previous_thread_owner)
+        origins.restore_dispatch_origin(self._previous_origin)
+
+    def should_end_programs(self, outcome: Outcome) -> bool:
+        """Return whether the task has started programs, and was cut short."""
+        was_stopped = self.context.was_interrupted and type(outcome) is not Succeeded
+        return self.job.has_programs and (self.context.limit.is_exceeded or was_stopped)
+
+    def discard_connections_if_unsafe(self, connections: JobConnections) -> None:
+        """Keep the next job from reusing connections whose state is unknown."""
+        # A timeout or context.interrupt() may have hit the task in the middle of a statement.
+        # After an outage, the connections may point to a server that no longer accepts writes.
+        was_cut_short = self.context.limit.is_exceeded or self.context.was_interrupted
+        if was_cut_short or self.context.lost_database:
+            connections.close_connections_on_exit()
+
+    def check_transactions(
+        self, outcome: Outcome, connections: JobConnections
+    ) -> Outcome:
+        """Return the outcome, corrected if the task has left a transaction open."""
+        if aliases := connections.open_transaction_aliases:
+            return open_transaction_outcome(self.job, self.task, outcome, aliases)
+        return outcome
+
+    def __exit__(self, *_: object) -> None:
+        """End the run, after the middleware and the commit of an atomic task."""
+        self._logging.__exit__()
+        self.context.limit.end()
+
+
+def prepare_run(job: ClaimedJob, context: JobContext) -> RunLifecycle | Outcome:
+    """Bind the job's task to its arguments, or return an outcome if it can't be called."""
+    try:
+        task = registry.get_for_job(job.task, job.trace_context)
+    except UnknownTask as error:
+        return unknown_task_outcome(job, error)
+    if job.recoveries or job.lost_alone:
+        limit = get_max_recoveries(job, task)
+        # Fail a job that keeps crashing its workers. A crash only counts if no other
+        # job was running in the process, since the other job may have caused it. If the
+        # limit is 0, however, every crash counts.
+        if max(job.lost_alone, min(job.recoveries, 1)) > limit:
+            return too_many_crashes_outcome(job, task)
+    try:
+        args = parse_arguments(job.args, "args", list)
+        kwargs = (
+            {} if job.kwargs == "{}" else parse_arguments(job.kwargs, "kwargs", dict)
+        )
+        task.bind(args, kwargs)
+        if may_have_annotated_values(job.args, job.kwargs):
+            args, kwargs = rebuild_arguments(task, args, kwargs)
+    except (TypeError, ValueError) as error:
+        return failed_attempt_outcome(job, task, error)
+    if task.takes_context:
+        args = [context, *args]
+    return RunLifecycle(job, context, task, partial(task.func, *args, **kwargs))
+
+
+def parse_arguments(text: str, field_name: str, expected_type: type) -> Any:
+    """Parse the JSON string of the job's args or kwargs.
+
+    Raises ValueError for invalid JSON, and TypeError if the value is not of
+    `expected_type`.
+    """
+    try:
+        value = serialization.load(text)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"The job's {field_name} are not JSON: {error}") from error
+    if not isinstance(value, expected_type):
+        raise TypeError(
+            f"The job's {field_name} are a {type(value).__name__}, not a {expected_type.__name__}."
+        )
+    return value
