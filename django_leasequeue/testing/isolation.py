@@ -24,7 +24,7 @@ from django_leasequeue.worker.connections.connection_threads import (
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_TEST_MODULE_PATTERN = re.compile(r"\b(conftest|unittest|tests?|test_\w+|testing)\b")
+_TEST_DOUBLE_MODULES = re.compile(r"\b(conftest|unittest|tests?|test_\w+|testing)\b")
 _FRAMEWORK_PACKAGES = {
     "asgiref",
     "django",
@@ -54,7 +54,7 @@ def call_in_isolated_context(
 def _is_test_double(value: object) -> bool:
     # Without its fake gateway, a job would call the real one.
     owner = value if issubclass(type(value), type | FunctionType) else type(value)
-    return bool(_TEST_MODULE_PATTERN.search(str(owner.__module__)))
+    return bool(_TEST_DOUBLE_MODULES.search(str(owner.__module__)))
 
 
 @cache

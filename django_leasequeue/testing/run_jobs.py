@@ -30,6 +30,7 @@ from django_leasequeue.jobs.leases.settle import SettleResult
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.private_api.event_loops import get_running_loop_or_none
 from django_leasequeue.queues.queue_selection import (
     QueueSelection,
     find_unknown_queues,
@@ -52,7 +53,6 @@ from django_leasequeue.testing.transactions import (
 from django_leasequeue.utils.validation import check_boolean
 from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.run import atomic, callbacks, runner
-from django_leasequeue.worker.run.callbacks import run_callbacks
 from django_leasequeue.worker.run.outcome_writes import store_with_writes
 
 # The worker name that is stored on the jobs that a test runs.
@@ -249,9 +249,7 @@ class InlineWorker:
         return run.stored_outcome
 
     def _store_progress(self, job: ClaimedJob, text: str) -> None:
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
+        if get_running_loop_or_none() is None:
             job.unsaved_progress = None
             self._jobs.progress(job, text)
         else:
@@ -264,7 +262,7 @@ class InlineWorker:
 
     def _run_callbacks(self, run: Run, stored: Outcome) -> None:
         with simulate_commit(), repair_broken_transactions():
-            run_callbacks(run.job, run.task, stored, self._using)
+            callbacks.run_callbacks(run.job, run.task, stored, self._using)
 
     def _run_and_store_outcome(self, run: Run) -> str:
         job, context = run.job, run.context
@@ -335,9 +333,7 @@ class InlineStepStore(BaseStepStore):
             except Exception as error:
                 future.set_exception(error)
 
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:
+        if (loop := get_running_loop_or_none()) is None:
             run_query()
             return future
         # sync_to_async() runs the query in the test's thread, which owns the connection.

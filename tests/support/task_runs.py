@@ -5,8 +5,8 @@ import contextlib
 import json
 import threading
 import uuid
+from collections import namedtuple
 from datetime import UTC, datetime
-from types import SimpleNamespace
 from unittest import mock
 
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
@@ -20,6 +20,7 @@ from django_leasequeue.worker.run import runner
 
 TASK_NAME = "tests.made"
 WORKER = "host:1"
+AtomicResult = namedtuple("AtomicResult", "outcome store_result")
 
 
 def make_claimed_job(*args, **fields):
@@ -73,7 +74,7 @@ def run_atomic_task(job, context, settle):
     outcome = runner.run_task(
         job, context, settle=lambda job, outcome, using: settle(job, outcome)
     )
-    return SimpleNamespace(outcome=outcome, store_result=context.settle_result)
+    return AtomicResult(outcome, context.settle_result)
 
 
 def arun(function, *args, options=None, job=None, context=None, **fields):

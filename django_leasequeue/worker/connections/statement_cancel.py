@@ -91,8 +91,8 @@ class StatementCanceller:
 
     def __init__(self, on_session: Callable[[], None], may_query: bool = True) -> None:
         self._on_new_session, self._may_query = on_session, may_query
-        # The server-side session id of each connection that the run has used.
-        self._session_ids: dict[Any, Session] = {}
+        # The server-side session of each connection that the run has used.
+        self._sessions: dict[Any, Session] = {}
         # Connections that couldn't be queried yet, and are identified at their next statement.
         self._unidentified_connections: set[Any] = set()
         # The connections of each thread that is inside track_connections(), by thread id.
@@ -144,9 +144,9 @@ class StatementCanceller:
                     get_execute_wrappers(connection).remove(self._execute_wrapper)
 
     @property
-    def database_session_ids(self) -> list[Session]:
+    def database_sessions(self) -> list[Session]:
         """The session of each connection that the run has used."""
-        return list(self._session_ids.copy().values())
+        return list(self._sessions.copy().values())
 
     @property
     def has_open_transaction(self) -> bool:
@@ -222,8 +222,8 @@ class StatementCanceller:
         session = identify_session(connection, may_query)
         if session is None and not may_query:
             self._unidentified_connections.add(connection)
-        if session is not None and self._session_ids.get(connection) != session:
-            self._session_ids[connection] = session
+        if session is not None and self._sessions.get(connection) != session:
+            self._sessions[connection] = session
             self._on_new_session()
 
     def _patch_connection_close(self, connection: Any) -> None:

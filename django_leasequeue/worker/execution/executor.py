@@ -53,10 +53,6 @@ from django_leasequeue.worker.run import (
     runner,
     transaction_renewal,
 )
-from django_leasequeue.worker.run.callbacks import (
-    CallbackThreadPool,
-    warn_callbacks_skipped,
-)
 from django_leasequeue.worker.run.outcome_rules import (
     failed_attempt_outcome,
     strip_traceback_locals,
@@ -102,7 +98,7 @@ class Executor:
         self._tracer = conf.tracer
         self.run_counter = RunCounter(options.database)
         self._progress_writer = ProgressWriter(options.database)
-        self._callback_threads = CallbackThreadPool(
+        self._callback_threads = callbacks.CallbackThreadPool(
             options.threads, options.database, self._on_callbacks_finished
         )
         self._step_store = StepStore(options.database)
@@ -374,7 +370,7 @@ class Executor:
         self.timeout_policy.close()
         # The supervisor may have just asked this process to call the callbacks of jobs
         # whose own process was killed. It is too late for that, so log a warning.
-        warn_callbacks_skipped(self._held_runs.pop_new_killed_runs())
+        callbacks.warn_callbacks_skipped(self._held_runs.pop_new_killed_runs())
         return running_callbacks
 
     def _create_run(self, job: ClaimedJob, received_at: float) -> Run:

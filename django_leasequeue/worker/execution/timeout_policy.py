@@ -227,7 +227,7 @@ class _SupervisedTimeLimit(RunTimeLimit):
         after a kill. Nothing is sent if neither value has changed.
         """
         with self._supervisor_update_lock:
-            sessions = self._statement_canceller.database_session_ids
+            sessions = self._statement_canceller.database_sessions
             is_unchanged = sessions == self._reported_database_sessions
             if self._send_update_to_supervisor is None or (
                 is_unchanged and kill_delay_seconds == self._kill_delay_seconds

@@ -17,7 +17,6 @@ from django.db import Error, connections, router, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db.transactions import read_committed_transaction
-from django_leasequeue.jobs.errors import error_list
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import (
     SettleResult,
@@ -40,7 +39,7 @@ from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.lifecycle import RunLifecycle
 from django_leasequeue.worker.run.outcome_rules import (
-    build_error_entry,
+    build_repeated_error_entry,
     failed_attempt_outcome,
     timeout_outcome,
 )
@@ -203,13 +202,8 @@ class AtomicTaskRun:
         if any(is_cause(error, connection) for is_cause in database_causes):
             # The task is not at fault and all its writes were rolled back, so don't
             # count the attempt.
-            entry = error_list.add_repeat_count_to_error(
-                build_error_entry(self.job, error), self.job.round
-            )
-            if (
-                error_list.count_consecutive_errors(self.job.errors, entry)
-                < _MAX_RETRIES_AFTER_ROLLBACK
-            ):
+            entry, times = build_repeated_error_entry(self.job, error)
+            if times < _MAX_RETRIES_AFTER_ROLLBACK:
                 wait = timedelta(seconds=random.uniform(0, _MAX_RETRY_DELAY_SECONDS))
                 return RetryLater(wait, entry, counted=False)
         return failed_attempt_outcome(self.job, self.lifecycle.task, error)

@@ -26,7 +26,6 @@ from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.private_api.framework import has_receivers
-from django_leasequeue.signals import job_settled
 from django_leasequeue.tasks import origins, registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.tasks.values import serialization
@@ -51,6 +50,7 @@ from django_leasequeue.worker.reporting.log import (
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.lifecycle import parse_arguments
 from django_leasequeue.worker.run.log_capture import LoggingForJob
+from django_leasequeue.worker.run.middleware import log_hook_error
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 
 # The process stops claiming jobs while this many runs have unfinished callbacks.
@@ -167,7 +167,7 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
     def queue_callbacks(self, runs: list[Run]) -> list[Run]:
         """Queue the callbacks of these runs, and return the runs that have none. Never blocks."""
         # Most jobs have no callbacks, so this check must be very cheap.
-        has_signal_receivers = has_receivers(job_settled, Job)
+        has_signal_receivers = has_receivers(signals.job_settled, Job)
         selected = [
             run
             for run in runs
@@ -342,16 +342,7 @@ def _call_callback_and_log_errors(
     except BaseException as error:  # A callback may raise anything, even SystemExit.
         text = ": its callback %s raised %s; the job's outcome is not affected."
         option = _CALLBACK_OPTION_NAMES[type(outcome)]
-        error_name, redacted_error = type(error).__name__, redact_error(job, error)
-        log_job_message(
-            logger.error,
-            job,
-            text,
-            option,
-            error_name,
-            error=redacted_error,
-            callback=option,
-        )
+        log_hook_error(job, text, option, error=error, callback=option)
 
 
 def _call_callback(callback: Callback, ended: EndedRun) -> None:
@@ -531,14 +522,4 @@ def _log_receiver_error(
     name: str, job: ClaimedJob, receiver_name: str, error: BaseException
 ) -> None:
     text = ": in %s, %s raised %s; the job is not affected."
-    error_name, redacted_error = type(error).__name__, redact_error(job, error)
-    log_job_message(
-        logger.error,
-        job,
-        text,
-        name,
-        receiver_name,
-        error_name,
-        error=redacted_error,
-        signal=name,
-    )
+    log_hook_error(job, text, name, receiver_name, error=error, signal=name)

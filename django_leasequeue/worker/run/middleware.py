@@ -72,15 +72,12 @@ class MiddlewareStack:
         #: The exception that the task raised. The runner sets it.
         self.task_error: BaseException | None = None
         self._middleware_exit_methods: list[tuple[str, Callable[..., Any]]] = []
-        self._job_connections: JobConnections | None = None
 
     def __enter__(self) -> "MiddlewareStack":
+        # Give the middleware its own JobConnections block, so that a
+        # transaction that it leaves open isn't blamed on the task.
+        self._job_connections = JobConnections().__enter__()
         for path, factory in load_middleware():
-            if self._job_connections is None:
-                # Give the middleware its own JobConnections block, so that a
-                # transaction that it leaves open isn't blamed on the task.
-                self._job_connections = JobConnections()
-                self._job_connections.__enter__()
             try:
                 with ExitForkedProcesses():
                     manager = factory(self._context)
@@ -101,14 +98,13 @@ class MiddlewareStack:
                 self._log_error(path, error)
         # Break the reference cycle: the traceback refers to this object.
         self.task_error = None
-        if self._job_connections is not None:
-            self._job_connections.__exit__()
-            if aliases := self._job_connections.open_transaction_aliases:
-                text = ": middleware left a transaction open on %s. It was rolled back."
-                alias_list = ", ".join(aliases)
-                log_job_message(
-                    logger.error, self._job, text, alias_list, databases=aliases
-                )
+        self._job_connections.__exit__()
+        if aliases := self._job_connections.open_transaction_aliases:
+            text = ": middleware left a transaction open on %s. It was rolled back."
+            alias_list = ", ".join(aliases)
+            log_job_message(
+                logger.error, self._job, text, alias_list, databases=aliases
+            )
 
     async def __aenter__(self) -> "MiddlewareStack":
         for path, factory in load_middleware():
@@ -159,17 +155,18 @@ class MiddlewareStack:
                 " But if the middleware wraps the task in a transaction, the task's writes "
                 "may be lost. Use atomic=True for that."
             )
-        job, error_name = self._job, type(error).__name__
-        redacted_error = redact_error(job, error)
-        log_job_message(
-            logger.error,
-            job,
-            text,
-            path,
-            error_name,
-            error=redacted_error,
-            middleware=path,
-        )
+        log_hook_error(self._job, text, path, error=error, middleware=path)
+
+
+def log_hook_error(
+    job: ClaimedJob, text: str, *args: str, error: BaseException, **fields: str
+) -> None:
+    """Log the redacted error of middleware, a callback or a receiver.
+
+    The last placeholder in `text` gets the name of the error's class.
+    """
+    name, redacted = type(error).__name__, redact_error(job, error)
+    log_job_message(logger.error, job, text, *args, name, error=redacted, **fields)
 
 
 def _is_asyncio_task_cancelled() -> bool:

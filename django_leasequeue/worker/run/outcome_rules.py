@@ -297,10 +297,7 @@ def get_outage_retry_outcome(
     if context.database is None or not db.is_caused_by_outage(error, context.database):
         return None
     context.lost_database = True
-    entry = error_list.add_repeat_count_to_error(
-        build_error_entry(job, error), job.round
-    )
-    times = error_list.count_consecutive_errors(job.errors, entry)
+    entry, times = build_repeated_error_entry(job, error)
     if times >= get_max_recoveries(job, task):
         return None
     wait = get_retry_delay(Exponential(), times) if times else timedelta(0)
@@ -407,13 +404,11 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
     The job is retried a limited number of times, since another process may have the
     task, or will have it after a deploy.
     """
-    entry = error_list.add_repeat_count_to_error(
-        build_error_entry(job, error), job.round
-    )
+    entry, times = build_repeated_error_entry(job, error)
     entry["message"] += (
         " A worker keeps running the code that it started with: restart it after a deploy."
     )
-    if error_list.count_consecutive_errors(job.errors, entry) < MAX_UNKNOWN_TASK_TRIES:
+    if times < MAX_UNKNOWN_TASK_TRIES:
         return RetryLater(UNKNOWN_TASK_RETRY_DELAY, entry, counted=False)
     return replace(permanent_failure_outcome(job, error, counted=False), error=entry)
 
@@ -448,6 +443,15 @@ def build_error_entry(job: ClaimedJob, error: BaseException) -> error_list.Error
         started_at=job.claimed_at,
     )
     return entry | get_log_snapshot(job)
+
+
+def build_repeated_error_entry(
+    job: ClaimedJob, error: BaseException
+) -> tuple[error_list.ErrorEntry, int]:
+    """Return the entry for an error that uses no attempt, and its earlier repeats in a row."""
+    entry = build_error_entry(job, error)
+    entry = error_list.add_repeat_count_to_error(entry, job.round)
+    return entry, error_list.count_consecutive_errors(job.errors, entry)
 
 
 def _is_last_attempt(job: ClaimedJob) -> bool:

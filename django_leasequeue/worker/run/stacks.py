@@ -74,7 +74,7 @@ def format_run_stack(job: ClaimedJob) -> str:
     try:
         # Read the line numbers first, since the job continues while files are read.
         positions = [
-            (title, tuple(map(_get_position, stack)))
+            (title, tuple(map(_get_location, stack)))
             for title, stack in _StackCollector(job).collect(thread_id, loop)
         ]
         # If the run has just ended, its thread may already be running another job.
@@ -103,15 +103,7 @@ def get_task_stack(
             stack = collector.get_main_stack(thread_id, job.event_loop)
         else:
             stack = collector.get_coroutine_stack(asyncio_task.get_coro())
-        locations = [
-            FrameLocation(
-                frame.f_code.co_filename,
-                frame.f_lineno or 0,
-                frame.f_code.co_name,
-                get_module_name(frame),
-            )
-            for frame in _trim(stack)
-        ]
+        locations = list(map(_get_location, _trim(stack)))
     except Exception:
         return []
     return [] if job.thread_id is None else locations
@@ -299,27 +291,26 @@ def _trim(stack: Stack) -> Stack:
     return [f for f in stack[:-1] if _get_package(f) != "asgiref"] + stack[-1:]
 
 
-# A file name, a line number and a function name.
-_Position = tuple[str, int | None, str]
+def _get_location(frame: FrameType) -> FrameLocation:
+    code, line = frame.f_code, frame.f_lineno or 0
+    return FrameLocation(code.co_filename, line, code.co_name, get_module_name(frame))
 
 
-def _get_position(frame: FrameType) -> _Position:
-    return frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
-
-
-def _format_stacks(counts: Counter[tuple[str, tuple[_Position, ...]]]) -> Iterator[str]:
+def _format_stacks(
+    counts: Counter[tuple[str, tuple[FrameLocation, ...]]],
+) -> Iterator[str]:
     """Yield the lines of the stacks. `counts` says how often each one occurs."""
     items = list(counts.items())
     for (title, positions), count in items[: MAX_OTHER_STACKS + 1]:
         yield f"{title}:" if count == 1 else f"{title} ({count:,} times):"
         omitted = len(positions) - MAX_OUTER_FRAMES - MAX_INNER_FRAMES
-        for index, (file, line, function) in enumerate(positions):
+        for index, (file, line, function, _) in enumerate(positions):
             if MAX_OUTER_FRAMES <= index < MAX_OUTER_FRAMES + omitted:
                 if index == MAX_OUTER_FRAMES:
                     yield f"  … ({omitted:,} frames cut) …"
                 continue
             yield f'  File "{file}", line {line}, in {function}'
-            if source := _read_source_line(file, line or 0):
+            if source := _read_source_line(file, line):
                 yield f"    {source}"
     if omitted := sum(count for _, count in items[MAX_OTHER_STACKS + 1 :]):
         yield f"… ({omitted:,} more stacks cut) …"

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
@@ -27,33 +27,19 @@ from django_leasequeue.private_api.transactions import (
     set_needs_rollback,
 )
 
-
-class _JobContextProtocol(Protocol):
-    """The attributes of JobContext that this module uses."""
-
-    database: str | None
-    connection: Any
-    told_why: str | None
-
-
-class _RunProtocol(Protocol):
-    job: ClaimedJob
-
-    @property
-    def context(self) -> _JobContextProtocol: ...
-
+if TYPE_CHECKING:
+    from django_leasequeue.worker.context import JobContext
+    from django_leasequeue.worker.execution.runs import Run
 
 # The supervisor process normally renews a lease after a third of its duration. If this
 # larger fraction has passed, it has missed a renewal, and the task's own transaction
 # renews the lease instead.
 _RENEW_AFTER_LEASE_FRACTION = 0.5
 # The run that this thread or coroutine belongs to.
-_current_run: ContextVar[_RunProtocol | None] = ContextVar(
-    "leasequeue_run", default=None
-)
+_current_run: ContextVar["Run | None"] = ContextVar("leasequeue_run", default=None)
 
 
-def set_current_run(run: _RunProtocol | None) -> None:
+def set_current_run(run: "Run | None") -> None:
     """Make later transactions in this context renew the lease of `run`. None turns that off."""
     _current_run.set(run)
 
@@ -129,7 +115,7 @@ def _renew_lease_in_new_transaction(connection: Any) -> None:
         pass  # Committing this empty transaction renews the lease.
 
 
-def renew_lease_if_due(job: ClaimedJob, context: _JobContextProtocol) -> bool:
+def renew_lease_if_due(job: ClaimedJob, context: "JobContext") -> bool:
     """Renew the lease in this thread's transaction, if a renewal is due.
 
     Return whether the lease was renewed.
@@ -155,7 +141,7 @@ def renew_lease_if_due(job: ClaimedJob, context: _JobContextProtocol) -> bool:
         raise
 
 
-def may_still_own_job(job: ClaimedJob, context: _JobContextProtocol) -> bool:
+def may_still_own_job(job: ClaimedJob, context: "JobContext") -> bool:
     """Return whether the run may still own its job, although its lease appears to have expired.
 
     The task's own transaction can block lease renewals. In that case it has also kept

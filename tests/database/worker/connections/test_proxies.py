@@ -200,5 +200,5 @@ def test_server_is_identified_inside_a_transaction(may_query):
         with connection.cursor() as cursor:
             cursor.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
         assert not Effect.objects.exists()
-    [session] = canceller.database_session_ids
+    [session] = canceller.database_sessions
     assert session.server
