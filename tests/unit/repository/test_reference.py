@@ -42,6 +42,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "committed",
     "told_why",
     "main_task",
+    "settle_result",
     "step_error",
     "is_step_error_permanent",
     "get_release_reason",
