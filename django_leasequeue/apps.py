@@ -8,6 +8,7 @@ from typing import Any
 import django
 from django.apps import AppConfig, apps
 from django.conf import settings
+from django.core.checks import CheckMessage, Tags, register
 from django.db.models.signals import pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
@@ -35,19 +36,19 @@ class LeaseQueueConfig(AppConfig):
         """Register the system checks and signal receivers, and record the database names."""
         # These modules import models, so they can't be imported before the app registry is ready.
         from django_leasequeue import worker
-        from django_leasequeue.checks import (  # noqa: F401
-            databases,
-            other_apps,
-            routers,
-            tasks,
-        )
         from django_leasequeue.db.schema import downgrades
         from django_leasequeue.db.schema.migration_locks import wait_for_sqlite
         from django_leasequeue.db.transactions import save_original_database_settings
         from django_leasequeue.jobs.dispatch import immediate
         from django_leasequeue.models import fixtures
         from django_leasequeue.private_api.migration_order import migrate_first
+        from django_leasequeue.private_api.shell_imports import give_way_in_shell
 
+        register(_check_project, "leasequeue")
+        # This check queries the databases, so it must not have the "leasequeue" tag. With that
+        # tag, `check --tag leasequeue` would query every configured database.
+        register(_check_databases, Tags.database)
+        give_way_in_shell(self.name)
         immediate.immediate_job_runner = worker.run_immediately
         immediate.eager_job_runner = _run_eagerly
         save_original_database_settings()
@@ -65,6 +66,25 @@ class LeaseQueueConfig(AppConfig):
             # backends once django.tasks is imported, and workers need the backend to
             # discover django.tasks tasks.
             import_module("django_leasequeue.backend")
+
+
+def _check_project(**kwargs: Any) -> list[CheckMessage]:
+    # Import the checks only when they run, which they never do in a web process.
+    from django_leasequeue import checks
+    from django_leasequeue.checks import (  # noqa: F401
+        databases,
+        other_apps,
+        routers,
+        tasks,
+    )
+
+    return [message for check in checks.CHECKS for message in check(**kwargs)]
+
+
+def _check_databases(**kwargs: Any) -> list[CheckMessage]:
+    from django_leasequeue.checks.databases import check_database_servers
+
+    return check_database_servers(**kwargs)
 
 
 def _run_eagerly(jobs: list[Any], using: str) -> None:

@@ -16,7 +16,7 @@ from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import flatten_fieldsets, quote
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db import DatabaseError, connections, router, transaction
+from django.db import DatabaseError, router
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest
 from django.urls import URLPattern, reverse
@@ -255,13 +255,6 @@ class AdminUrlBuilder:
             return ""
         name = f"{self._site_name}:leasequeue_{model._meta.model_name}_change"
         return reverse(name, args=[quote(pk)])
-
-
-def never_atomic(view: Callable[..., Any]) -> Callable[..., Any]:
-    """Exempt a view from ATOMIC_REQUESTS on every database."""
-    for alias in connections:
-        view = transaction.non_atomic_requests(using=alias)(view)
-    return view
 
 
 def get_admin_user_label(request: HttpRequest) -> str:

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from django.db.models import Model
 from django.http import HttpRequest
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 
 from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.job_urls import JobUrlsAdmin
 from django_leasequeue.models import Job
 from django_leasequeue.models.index_links import (
     Dashboard,
@@ -15,30 +15,8 @@ from django_leasequeue.models.index_links import (
     TaskList,
 )
 
-# Maps the name of a page's URL to the proxy model that stands for the page.
-MODELS_BY_URL_NAME: dict[str | None, type[Model]] = {
-    "leasequeue_dashboard": Dashboard,
-    "leasequeue_job_errors": ErrorList,
-    "leasequeue_job_groups": GroupList,
-    "leasequeue_job_tasks": TaskList,
-}
-
-
-class IndexUrlNamesAdmin(ReadOnlyAdmin):
-    """Gives those pages a second URL name, which the index reverses to link to them."""
-
-    def get_urls(self) -> list[URLPattern]:
-        urls = super().get_urls()
-        aliases = [
-            path(
-                str(url.pattern),
-                url.callback,
-                name=f"leasequeue_{model._meta.model_name}_changelist",
-            )
-            for url in urls
-            if (model := MODELS_BY_URL_NAME.get(url.name))
-        ]
-        return [*urls, *aliases]
+# The proxy models that stand for the pages. job_urls.py has the URL of each.
+LINK_MODELS = (Dashboard, ErrorList, GroupList, TaskList)
 
 
 class IndexLinkAdmin(ReadOnlyAdmin):
@@ -51,6 +29,4 @@ class IndexLinkAdmin(ReadOnlyAdmin):
         """Return whether this admin site has the linked page and the user may view it."""
         site = self.admin_site
         jobs = site.get_model_admin(Job) if site.is_registered(Job) else None
-        return isinstance(jobs, IndexUrlNamesAdmin) and jobs.has_view_permission(
-            request
-        )
+        return isinstance(jobs, JobUrlsAdmin) and jobs.has_view_permission(request)

@@ -14,7 +14,7 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.core import mail
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured, ObjectDoesNotExist
 from django.core.management import find_commands, get_commands
 from django.db import Error as DatabaseError
@@ -24,8 +24,17 @@ from django_leasequeue.models import Job
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
 
+Check = Callable[..., list[CheckMessage]]
+CHECKS: list[Check] = []
 
-@register("leasequeue")
+
+def register(check: Check) -> Check:
+    """Add a check to those that apps.py imports and runs under the tag "leasequeue"."""
+    CHECKS.append(check)
+    return check
+
+
+@register
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
     """Check the LEASEQUEUE setting, and warn if its name appears to be misspelled."""
     messages = [
@@ -41,7 +50,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
     return messages
 
 
-@register("leasequeue")
+@register
 def check_immediate_setting(**kwargs: Any) -> list[CheckMessage]:
     """Warn if IMMEDIATE, which runs jobs inside the request, is on while DEBUG is False."""
     # check_settings() reports invalid settings.
@@ -61,7 +70,7 @@ def check_immediate_setting(**kwargs: Any) -> list[CheckMessage]:
     return []
 
 
-@register("leasequeue")
+@register
 def check_overridden_commands(**kwargs: Any) -> list[CheckMessage]:
     """Warn about management commands of this app that another app overrides."""
     app = apps.get_app_config(Job._meta.app_label)

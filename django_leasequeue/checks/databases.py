@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import Any
 
 from django.apps import apps
-from django.core.checks import CheckMessage, Tags, register
+from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models, router, transaction
 
-from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks import make_check_message, register
 from django_leasequeue.checks.connection_limit import get_pool_sizes
 from django_leasequeue.checks.servers import (
     check_group_replication,
@@ -49,7 +49,7 @@ AND collation_name NOT LIKE '%%\\_nopad\\_bin' AND collation_name NOT LIKE '%%\\
 """
 
 
-@register("leasequeue")
+@register
 def check_database_settings(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the DATABASES entry of the database that stores the jobs."""
     job_alias = router.db_for_write(Job)
@@ -62,9 +62,6 @@ def check_database_settings(databases: Any = None, **kwargs: Any) -> list[CheckM
     ]
 
 
-# This check queries the databases, so it must not have the "leasequeue" tag. With that
-# tag, `check --tag leasequeue` would query every configured database.
-@register(Tags.database)
 def check_database_servers(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Query the databases that Django passes in, and check their configuration and tables."""
     return [

@@ -5,15 +5,15 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, register
+from django.core.checks import CheckMessage
 from django.db import models
 from django.utils.module_loading import import_string
 
-from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks import make_check_message, register
 from django_leasequeue.models import Job
 
 
-@register("leasequeue")
+@register
 def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
     """Warn if django-cacheops automatically caches one of this app's models.
 
@@ -43,7 +43,7 @@ def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-@register("leasequeue")
+@register
 def check_auditlog(**kwargs: Any) -> list[CheckMessage]:
     """Return a warning if django-auditlog tracks jobs along with all other models."""
     tracks_all = getattr(settings, "AUDITLOG_INCLUDE_ALL_MODELS", False)
@@ -61,7 +61,7 @@ def check_auditlog(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-@register("leasequeue")
+@register
 def check_celery_bridge_is_installed(**kwargs: Any) -> list[CheckMessage]:
     """Report a URL `leasequeue://` that Celery can't resolve without the bridge's app."""
     bridge = "django_leasequeue.contrib.celery"
@@ -80,7 +80,7 @@ def check_celery_bridge_is_installed(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-@register("leasequeue")
+@register
 def check_cascading_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
     """Warn about foreign keys through which pruning would delete a project's rows."""
     # Django 6.1 added DB_CASCADE.
@@ -98,7 +98,7 @@ def check_cascading_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-@register("leasequeue")
+@register
 def check_tenant_apps(**kwargs: Any) -> list[CheckMessage]:
     """Warn if django-tenants gives each tenant its own job table."""
     entries = getattr(settings, "TENANT_APPS", ())

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from django.apps import apps
-from django.core.checks import CheckMessage, register
+from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, router
 
-from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks import make_check_message, register
 from django_leasequeue.checks.tasks import make_per_task_check
 from django_leasequeue.db import routing
 from django_leasequeue.models import Job
@@ -18,7 +18,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 
 
-@register("leasequeue")
+@register
 def check_queue_routers(**kwargs: Any) -> list[CheckMessage]:
     """Report queues whose database the routers' other methods don't agree with."""
     if not routing.has_queue_router():
@@ -59,7 +59,7 @@ def _find_problems(queue: str) -> Iterator[str]:
         )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_atomic_task_databases(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn if an atomic task's transaction covers none of the project's models."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from string import Formatter
 from typing import Any
 
-from django.core.checks import CheckMessage, register
+from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.urls import get_resolver
@@ -22,6 +22,7 @@ from django_leasequeue.checks import (
     describe_error,
     make_check_message,
     make_import_error_message,
+    register,
 )
 from django_leasequeue.clock import to_seconds
 from django_leasequeue.concurrency import build_queue_concurrency_limit
@@ -84,7 +85,7 @@ def make_per_task_check(
     return check
 
 
-@register("leasequeue")
+@register
 def check_task_imports(**kwargs: Any) -> list[CheckMessage]:
     """Report task modules that fail to import, e.g. because of a duplicate task name."""
     return [
@@ -105,7 +106,7 @@ def _check_module_import(module: str) -> Iterator[CheckMessage]:
         )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report an atomic task that could hold SQLite's write lock until the job's lease expires."""
@@ -127,7 +128,7 @@ def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
     )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_task_concurrency_keys(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn if a task's jobs would bypass their queue's CONCURRENCY limit.
@@ -150,7 +151,7 @@ def check_task_concurrency_keys(task: TaskOptions) -> Iterator[CheckMessage]:
         )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_dedup_id_placeholders(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn if a task's constant dedup id looks like a format string, such as "user:{pk}"."""
@@ -174,7 +175,7 @@ def check_dedup_id_placeholders(task: TaskOptions) -> Iterator[CheckMessage]:
         )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report the task's schedules that would fail to create a job."""
@@ -192,7 +193,7 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
             )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_cron_expressions(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn about cron expressions that are valid but probably don't fire when intended."""
@@ -208,7 +209,7 @@ def check_cron_expressions(task: TaskOptions) -> Iterator[CheckMessage]:
             )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_ineffective_options(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn about options of a task or its schedules that other options cancel out."""
@@ -254,7 +255,7 @@ def _has_chosen_attempts(task: TaskOptions) -> bool:
     )
 
 
-@register("leasequeue")
+@register
 def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
     """Warn about a BACKOFF setting if none of the tasks that it applies to is ever retried."""
     tasks, messages = _load_tasks(), []
@@ -273,7 +274,7 @@ def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
     return messages
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn about times in a declared schedule that were computed from now() at import."""
@@ -294,7 +295,7 @@ def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
                 )
 
 
-@register("leasequeue")
+@register
 @make_per_task_check
 def check_late_retries(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn if a task's retries continue beyond its expiry, which only limits the first start."""
@@ -316,7 +317,7 @@ def check_late_retries(task: TaskOptions) -> Iterator[CheckMessage]:
         )
 
 
-@register("leasequeue")
+@register
 def check_task_locations(**kwargs: Any) -> list[CheckMessage]:
     """Warn about tasks in modules that workers don't import, such as a views module."""
     with contextlib.suppress(Exception):  # Django's own checks report URLconf errors.
@@ -336,7 +337,7 @@ def _check_task_location(task: TaskOptions) -> Iterator[CheckMessage]:
     )
 
 
-@register("leasequeue")
+@register
 def check_callbacks_and_middleware(**kwargs: Any) -> list[CheckMessage]:
     """Report task callbacks and job middleware that can't be imported or called."""
     messages = make_per_task_check(_check_callbacks)()

@@ -8,7 +8,6 @@ changed. `action_descriptions` defines the individual actions.
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -26,7 +25,7 @@ from django.http import (
     QueryDict,
 )
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
@@ -217,18 +216,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     # --- Actions on a job's page
 
-    def get_urls(self) -> list[URLPattern]:
-        action_urls = [
-            path(
-                f"<int:pk>/{job_action.name}/",
-                self.admin_site.admin_view(
-                    partial(self._single_job_action_view, job_action=job_action)
-                ),
-                name=_get_action_url_name(job_action),
-            )
-            for job_action in self.verbs
-        ]
-        return action_urls + super().get_urls()
+    def _get_verb_names(self) -> list[str]:
+        """Return the actions that get a URL. The stand-in in admin/lazy.py repeats them."""
+        return [verb.name for verb in self.verbs]
 
     def render_change_form(
         self,
@@ -252,7 +242,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             {
                 "label": job_action.label,
                 "url": reverse(
-                    f"{self.admin_site.name}:{_get_action_url_name(job_action)}",
+                    f"{self.admin_site.name}:leasequeue_job_{job_action.name}",
                     args=[job.pk],
                 ),
             }
@@ -263,9 +253,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         ]
 
     def _single_job_action_view(
-        self, request: HttpRequest, pk: int, job_action: JobAction
+        self, request: HttpRequest, pk: int, verb: str
     ) -> HttpResponse:
         """Confirm (GET) or run (POST) an action on a single job."""
+        job_action = next(action for action in self.verbs if action.name == verb)
         job = self.get_object(request, str(pk))
         if not (
             self.has_view_permission(request, job)
@@ -550,10 +541,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
                     else messages.WARNING
                 )
                 self.message_user(request, text, level)
-
-
-def _get_action_url_name(job_action: JobAction) -> str:
-    return f"leasequeue_job_{job_action.name}"
 
 
 def _get_suspended_jobs_warning(jobs: Iterable[Any]) -> str:

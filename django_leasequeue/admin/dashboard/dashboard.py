@@ -17,7 +17,7 @@ from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import Error, router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -76,13 +76,6 @@ DASHBOARD_URL_NAME = "leasequeue_dashboard"
 
 class DashboardAdmin(ReadOnlyAdmin):
     """Adds the dashboard view to JobAdmin, so any admin site that registers Job has it."""
-
-    def get_urls(self) -> list[URLPattern]:
-        page = self.admin_site.admin_view(self.dashboard)
-        return [
-            path("dashboard/", page, name=DASHBOARD_URL_NAME),
-            *super().get_urls(),
-        ]
 
     def dashboard(self, request: HttpRequest) -> HttpResponse:
         """Render the dashboard, or pause or resume a queue on POST.

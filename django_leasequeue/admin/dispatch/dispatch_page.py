@@ -12,9 +12,9 @@ from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, router, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
-from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
+from django.views.decorators.debug import sensitive_variables
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
@@ -63,16 +63,6 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         return self.has_view_permission(request) and user_has_perm(
             request, "leasequeue.dispatch_job"
         )
-
-    def get_urls(self) -> list[URLPattern]:
-        # Any field may hold a secret, so keep all of them out of error reports.
-        page = sensitive_post_parameters()(
-            self.admin_site.admin_view(self.dispatch_page)
-        )
-        return [
-            path("dispatch/", page, name="leasequeue_job_dispatch"),
-            *super().get_urls(),
-        ]
 
     @sensitive_variables()
     def dispatch_page(self, request: HttpRequest) -> HttpResponse:

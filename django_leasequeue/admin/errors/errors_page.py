@@ -9,7 +9,7 @@ from django.core.exceptions import PermissionDenied
 from django.db import router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -52,13 +52,6 @@ _PERIOD_LENGTHS = {
 
 class ErrorsPageAdmin(ReadOnlyAdmin):
     """Adds the page of errors to JobAdmin."""
-
-    def get_urls(self) -> list[URLPattern]:
-        page = self.admin_site.admin_view(self.errors_page)
-        return [
-            path("errors/", page, name="leasequeue_job_errors"),
-            *super().get_urls(),
-        ]
 
     def response_action(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         """Run an action of the job list. After one on a cause, remove the period's end.

@@ -18,7 +18,6 @@ from django_leasequeue.admin.dashboard.dashboard import DashboardAdmin
 from django_leasequeue.admin.dispatch.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
 from django_leasequeue.admin.errors.errors_page import ErrorsPageAdmin
-from django_leasequeue.admin.index_links import IndexUrlNamesAdmin
 from django_leasequeue.admin.job_list import job_row, job_search
 from django_leasequeue.admin.job_list.job_filters import (
     ErrorClassFilter,
@@ -34,6 +33,7 @@ from django_leasequeue.admin.job_list.job_filters import (
     WorkerFilter,
 )
 from django_leasequeue.admin.job_list.job_list import IdListPaginator, JobChangeList
+from django_leasequeue.admin.job_urls import JobUrlsAdmin
 from django_leasequeue.admin.jobs import job_page
 from django_leasequeue.admin.jobs.job_page import (
     describe_job_holding_dedup_id,
@@ -112,7 +112,7 @@ TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
 class JobAdmin(
-    IndexUrlNamesAdmin,
+    JobUrlsAdmin,
     DashboardAdmin,
     ErrorsPageAdmin,
     TaskPagesAdmin,

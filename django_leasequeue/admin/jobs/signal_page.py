@@ -9,16 +9,15 @@ from django.core.exceptions import PermissionDenied, ValidationError
 from django.db import DatabaseError, router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
-from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
+from django.views.decorators.debug import sensitive_variables
 
 from django_leasequeue import db
 from django_leasequeue.admin.actions.job_actions import JobActionsAdmin
 from django_leasequeue.admin.base import (
     AnnotatedJob,
     get_admin_user_label,
-    never_atomic,
     user_has_perm,
 )
 from django_leasequeue.conf import conf
@@ -76,15 +75,6 @@ class SignalPageAdmin(JobActionsAdmin):
     def has_signal_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may send signals to jobs."""
         return user_has_perm(request, "leasequeue.signal_job")
-
-    def get_urls(self) -> list[URLPattern]:
-        # The value may be a secret, so keep it out of error reports.
-        page = sensitive_post_parameters("value")(
-            self.admin_site.admin_view(self.signal_page)
-        )
-        # In a transaction around the view, a conflict with a worker couldn't be retried.
-        url = path("<int:pk>/signal/", never_atomic(page), name="leasequeue_job_signal")
-        return [url, *super().get_urls()]
 
     def _get_action_buttons(
         self, request: HttpRequest, job: AnnotatedJob

@@ -7,11 +7,11 @@ from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin.base import ReadOnlyAdmin, never_atomic
+from django_leasequeue.admin.base import ReadOnlyAdmin
 from django_leasequeue.admin.jobs.job_log import render_log
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import stack_requests
@@ -24,13 +24,6 @@ _LOCK_TIMEOUT_SECONDS = 3.0
 
 class StackPageAdmin(ReadOnlyAdmin):
     """Adds the button "Show stack" and its page to JobAdmin."""
-
-    def get_urls(self) -> list[URLPattern]:
-        page = self.admin_site.admin_view(self.stack_page)
-        # On SQLite, a transaction around the view would wait for the lock that the
-        # hanging job may hold, or fail at once when it writes after reading.
-        url = path("<int:pk>/stack/", never_atomic(page), name="leasequeue_job_stack")
-        return [url, *super().get_urls()]
 
     def render_change_form(
         self,

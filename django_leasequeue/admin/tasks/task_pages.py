@@ -10,7 +10,6 @@ from django.db import router
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path
 from django.utils.formats import number_format
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -85,14 +84,6 @@ _COLUMNS: dict[str, tuple[Any, Callable[[TaskComparison], Any]]] = {
 
 class TaskPagesAdmin(ReadOnlyAdmin):
     """Adds the list of tasks and the page of a task to JobAdmin."""
-
-    def get_urls(self) -> list[URLPattern]:
-        wrap = self.admin_site.admin_view
-        return [
-            path("tasks/", wrap(self.task_list_page), name="leasequeue_job_tasks"),
-            path("task/", wrap(self.task_page), name="leasequeue_job_task"),
-            *super().get_urls(),
-        ]
 
     def task_list_page(self, request: HttpRequest) -> HttpResponse:
         """List the tasks that are registered or have run, for `?period=`, ordered by `?sort=`."""

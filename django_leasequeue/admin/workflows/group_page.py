@@ -9,7 +9,7 @@ from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import router
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
@@ -32,14 +32,6 @@ from django_leasequeue.workflows.reports.workflow_stages import get_workflow
 
 class GroupPageAdmin(JobResumeAdmin):
     """Adds the list of groups and the page of a group to JobAdmin."""
-
-    def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view
-        return [
-            path("group/", view(self.group_page), name="leasequeue_group"),
-            path("groups/", view(self.group_list_page), name="leasequeue_job_groups"),
-            *super().get_urls(),
-        ]
 
     def group_page(self, request: HttpRequest) -> HttpResponse:
         """Render the progress and the workflow of the group given by `?label=`.

@@ -16,7 +16,7 @@ from django.db import DatabaseError, connections, router
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
@@ -79,22 +79,6 @@ class JobResumeAdmin(JobActionsAdmin):
     """Adds the action and the buttons that resume workflows to JobAdmin."""
 
     actions = (*JobActionsAdmin.actions[:2], "resume", *JobActionsAdmin.actions[2:])
-
-    def get_urls(self) -> list[URLPattern]:
-        protect = self.admin_site.admin_view
-        return [
-            path(
-                "<int:pk>/resume/",
-                protect(self._resume_job_view),
-                name="leasequeue_job_resume",
-            ),
-            path(
-                "group/resume/",
-                protect(self._resume_group_view),
-                name="leasequeue_group_resume",
-            ),
-            *super().get_urls(),
-        ]
 
     # --- Buttons
 

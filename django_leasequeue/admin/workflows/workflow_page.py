@@ -10,7 +10,7 @@ from django.db import router
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -53,15 +53,6 @@ class WorkflowPageAdmin(JobResumeAdmin):
 
     class Media:  # pyright: ignore[reportIncompatibleVariableOverride]
         css = {"all": ["leasequeue/workflows.css"]}
-
-    def get_urls(self) -> list[URLPattern]:
-        page = self.admin_site.admin_view(self.workflow_page)
-        resume = self.admin_site.admin_view(self._resume_workflow_view)
-        return [
-            path("workflow/", page, name="leasequeue_job_workflow"),
-            path("workflow/resume/", resume, name="leasequeue_job_workflow_resume"),
-            *super().get_urls(),
-        ]
 
     @admin.display(description=gettext_lazy("workflow"))
     def workflow(self, job: Job) -> str:
