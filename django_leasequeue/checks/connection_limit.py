@@ -11,6 +11,7 @@ from django.db import Error, connections
 
 from django_leasequeue import db, signals
 from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.pool_sizes import get_pool_sizes
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_protocol
@@ -27,8 +28,6 @@ from django_leasequeue.worker.connections.shared_connections import (
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.reporting.log import plural
 
-# The default size of a psycopg_pool connection pool.
-DEFAULT_POOL_SIZE = 4
 # The first "protocol" in Worker.versions whose threads share their connections. Before
 # that, seven threads had one each.
 _MIN_SHARING_PROTOCOL, _UNSHARED_CONNECTIONS = 3, 7
@@ -139,22 +138,6 @@ def _count_job_connections(process: WorkerProcess) -> Counter[str]:
     ):
         counts["callbacks"] = process.threads
     return counts
-
-
-class PoolSizes(NamedTuple):
-    """The numbers of connections that Django's pool keeps open, and opens at most."""
-
-    min_size: Any
-    max_size: Any
-
-
-def get_pool_sizes(pool: Any) -> PoolSizes | None:
-    """Return the sizes that the "pool" option sets, or None if there is no pool."""
-    if not pool:
-        return None
-    options = pool if isinstance(pool, dict) else {}
-    min_size = options.get("min_size", DEFAULT_POOL_SIZE)
-    return PoolSizes(min_size, options.get("max_size") or min_size)
 
 
 def read_live_processes(alias: str) -> list[WorkerProcess]:

@@ -15,12 +15,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models, router, transaction
 
 from django_leasequeue.checks import make_check_message, register
-from django_leasequeue.checks.connection_limit import get_pool_sizes
+from django_leasequeue.checks.pool_sizes import get_pool_sizes
 from django_leasequeue.checks.servers import (
     check_group_replication,
     check_server_product,
 )
-from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.conf import conf
 from django_leasequeue.db.locks import reads_see_latest_commits
 from django_leasequeue.db.notify import can_listen
@@ -89,6 +88,9 @@ def _check_database(alias: str) -> Iterator[CheckMessage]:
     # Django runs the checks before `migrate`, when a warning about missing migrations
     # is pointless.
     if sys.argv[1:2] != ["migrate"]:
+        # These checks import much of the worker, which other commands don't need.
+        from django_leasequeue.checks.tables import check_tables
+
         yield from check_tables(alias, tables)
 
 

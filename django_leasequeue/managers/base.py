@@ -1,9 +1,11 @@
 """The base class and method decorators of this package's querysets."""
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import models, router
+from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue.db import routing
 from django_leasequeue.jobs.actions.selection import without_ordering
@@ -12,6 +14,11 @@ from django_leasequeue.private_api.querysets import (
     is_filtered,
     is_sliced,
 )
+
+if TYPE_CHECKING:
+    from django_leasequeue.managers import on_demand as on_demand
+else:
+    on_demand = SimpleLazyObject(lambda: import_module(f"{__package__}.on_demand"))
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 

@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from django_leasequeue.managers import on_demand  # noqa: F401 (has limits to extend)
 from tests.support.helpers import DEADLINE
 
 

@@ -16,6 +16,7 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.jobs.rows import events
+from django_leasequeue.managers import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
 from django_leasequeue.signals import worker_started, worker_stopped

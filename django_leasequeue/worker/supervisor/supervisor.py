@@ -23,6 +23,7 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
+from django_leasequeue.managers import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import StackProblem

@@ -1,0 +1,192 @@
+"""A new process imports only the code that it uses, and the rest still works on first use."""
+
+import os
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+
+from tests.support.processes import ROOT
+
+SETTINGS = """
+SECRET_KEY = "x"
+ALLOWED_HOSTS = ["testserver"]
+STATIC_URL = "/static/"
+ROOT_URLCONF = "urls"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = [
+    "django_leasequeue",
+    *(f"django.contrib.{app}" for app in "admin auth contenttypes messages sessions".split()),
+    "shop",
+]
+MIGRATION_MODULES = dict.fromkeys("leasequeue admin auth contenttypes sessions".split())
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+TEMPLATES = [{
+    "BACKEND": "django.template.backends.django.DjangoTemplates",
+    "APP_DIRS": True,
+    "OPTIONS": {"context_processors": [
+        "django.template.context_processors.request",
+        "django.contrib.auth.context_processors.auth",
+        "django.contrib.messages.context_processors.messages",
+    ]},
+}]
+"""
+FILES = {
+    "settings.py": SETTINGS,
+    "urls.py": """
+        from django.contrib import admin
+        from django.urls import path
+        urlpatterns = [path("admin/", admin.site.urls)]
+    """,
+    "shop/__init__.py": "",
+    "shop/models.py": """
+        from django.db import models
+        class Step(models.Model): ...
+    """,
+    "shop/tasks.py": """
+        from django_leasequeue import task
+        @task
+        def send(): ...
+    """,
+}
+PREAMBLE = """
+import sys, django
+django.setup()
+from django.contrib import admin
+from django.core.management import call_command
+from django_leasequeue.models import Job, Queue, Schedule, Worker
+
+def loaded(*prefixes):
+    names = {name.partition("django_leasequeue.")[2] for name in sys.modules}
+    return sorted(name for name in names if name.startswith(prefixes))
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that runs a program in a new process of a small project."""
+
+    def run(program, files=None):
+        for name, text in (FILES | (files or {})).items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(dedent(text))
+        variables = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT)}
+        process = subprocess.run(
+            [sys.executable, "-c", PREAMBLE + dedent(program)],
+            cwd=tmp_path,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+        )
+        assert process.returncode == 0, process.stderr
+
+    return run
+
+
+def test_web_process_imports_the_rest_only_on_first_use(run):
+    run("""
+        import django_leasequeue.middleware
+        from django.contrib.auth.models import User
+        from django.test import Client
+        from django.urls import reverse
+        from shop.tasks import send
+
+        call_command("migrate", run_syncdb=True)
+        job = send.using(dedup="a", concurrency="b").dispatch().job
+        url = reverse("admin:leasequeue_job_cancel", args=[job.pk])
+        unwanted = loaded("worker.", "monitoring", "checks", "steps.run", "jobs.leases.settle")
+        assert not unwanted, unwanted
+
+        call_command("check")
+        assert loaded("checks.tasks") and not loaded("monitoring", "worker.run")
+        light = ["base", "bidi_responses", "index_links", "job_urls", "lazy"]
+        assert loaded("admin.") == [f"admin.{name}" for name in light], loaded("admin.")
+
+        assert job.why()
+        client = Client()
+        client.force_login(User.objects.create_superuser("root"))
+        assert b"shop.tasks.send" in client.post(url, follow=True).content
+        assert Job.objects.get().status == "cancelled"
+        for page in "job", "job/dashboard", "queue", "queue/add", "schedule", "worker":
+            assert client.get(f"/admin/leasequeue/{page}/").status_code == 200
+    """)
+
+
+def test_stand_ins_match_the_real_admins_that_threads_load_at_once(run):
+    run("""
+        from concurrent.futures import ThreadPoolExecutor
+        from threading import Barrier
+
+        def describe(model_admin):
+            # vars() would load the real class.
+            attributes = sorted(object.__getattribute__(model_admin, "__dict__"))
+            return attributes, model_admin.formfield_overrides, [
+                (str(url.pattern), url.name, url.callback.__name__, sorted(vars(url.callback)))
+                for url in model_admin.urls
+            ]
+
+        def get_columns(model_admin):
+            barrier.wait()
+            return model_admin.list_display
+
+        stand_ins = [admin.site.get_model_admin(m) for m in (Job, Queue, Schedule, Worker)] * 2
+        descriptions = list(map(describe, stand_ins))
+        assert not loaded("admin.model_admins")
+        barrier = Barrier(8)
+        all_columns = list(ThreadPoolExecutor(8).map(get_columns, stand_ins))
+
+        import django_leasequeue.admin
+        for stand_in, description, columns in zip(stand_ins, descriptions, all_columns):
+            real_class = getattr(django_leasequeue.admin, type(stand_in).__name__)
+            real = real_class(stand_in.model, admin.site)
+            assert isinstance(stand_in, real_class)
+            assert (description, columns) == (describe(real), real.list_display)
+            assert str(stand_in.media) == str(real.media)
+            assert real.check() == []
+    """)
+
+
+def test_subclass_of_the_registered_class_is_a_real_admin(run):
+    run("""
+        class Themed(type(admin.site.get_model_admin(Job))):
+            ordering = ["misspelt"]
+
+        assert "timing" in Themed.list_display
+        assert [error.id for error in Themed(Job, admin.site).check()] == ["admin.E033"]
+    """)
+
+
+@pytest.mark.parametrize("module", ["child.loop", "supervisor.supervisor"])
+def test_worker_imports_all_of_the_queryset_code_at_its_start(run, module):
+    run(f"""
+        import django_leasequeue.worker.{module}
+        assert loaded("managers.on_demand")
+    """)
+
+
+OWN_SHELL = """
+from django.core.management.commands import shell
+class Command(shell.Command):
+    def get_auto_imports(self):
+        return [*super().get_auto_imports(), "shop.tasks.send"]
+"""
+
+
+@pytest.mark.parametrize(
+    ("files", "names"),
+    [
+        ({}, "Job"),
+        ({"settings.py": f"{SETTINGS}INSTALLED_APPS.reverse()"}, "Job"),
+        ({"shop/management/commands/shell.py": OWN_SHELL}, "Job, send"),
+    ],
+    ids=["app-first", "app-last", "own-command"],
+)
+def test_shell_prefers_the_models_of_the_project(run, files, names):
+    command = f"assert Step.__module__ == 'shop.models'; {names}"
+    run(f"call_command('shell', command={command!r})", files)
