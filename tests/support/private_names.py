@@ -152,15 +152,19 @@ NAMES_BY_TEST = {
     ),
     "test_schema_editor_drops_indexes_by_its_template": at("db/", "sql_delete_index"),
     "test_unapplied_migrations_are_found": {
-        **at(
-            "worker/connections/database_outage.py", "MigrationExecutor migration_plan"
-        ),
-        **at(FRAMEWORK, "applied_migrations"),
+        **at("worker/connections/database_outage.py", "migration_plan"),
+        **at(ANYWHERE, "MigrationExecutor"),
+        **at("private_api/", "applied_migrations"),
     },
     "test_the_queue_is_migrated_before_other_apps": {
         **at("private_api/", "MigrationGraph"),
         **at(ANYWHERE, "leaf_nodes"),
     },
+    "test_squashed_migration_is_only_a_shortcut": at(
+        "private_api/squashed_migration.py",
+        """remove_replaced_nodes remove_replacement_node _migrate_all_forwards
+        check_replacements loader.replacements record_unapplied""",
+    ),
     # The rest of Django, and asgiref
     "test_has_receivers_follows_connect_and_disconnect": at(
         FRAMEWORK, "receivers has_listeners"

@@ -191,7 +191,7 @@ def test_schema_editor_asks_indexes_and_constraints_for_their_sql():
 
 def test_unapplied_migrations_are_found():
     applied = MigrationRecorder(connection).migration_qs.filter(app="leasequeue")
-    newest = applied.latest("name")
+    newest = applied.filter(name__startswith="0").latest("name")
     newest.delete()
     assert get_unapplied_migrations("default") == [newest.name]
 

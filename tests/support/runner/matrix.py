@@ -103,6 +103,7 @@ SQL_TESTS = _test_paths(
     "jobs/why/why",
     "migrations/migrations",
     "migrations/project_migrations",
+    "migrations/squashed",
     "models/models",
     "monitoring/monitoring",
     "monitoring/runs/task_history",
