@@ -63,15 +63,13 @@ class _JobTableOperation(Operation):
     """
 
     reversible = True
-    _migration_name_suffix: str
+    _description: str
 
     def __init__(self, model: str = "leasequeue.job") -> None:
         self.model = model
 
-    @property
-    def migration_name_fragment(self) -> str:
-        """Return the name that makemigrations uses for a migration with this operation."""
-        return self._migration_name_suffix
+    def describe(self) -> str:
+        return self._description.format(model=self.model)
 
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Do nothing, because the model's fields don't change."""
@@ -102,7 +100,8 @@ class LatestKeepsDedupId(_JobTableOperation):
     """
 
     reduces_to_sql = False
-    _migration_name_suffix = "latest_keeps_dedup_id"
+    migration_name_fragment = "latest_keeps_dedup_id"
+    _description = "Keep each dedup id only on the latest {model} that has it"
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
@@ -136,9 +135,6 @@ class LatestKeepsDedupId(_JobTableOperation):
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
         """Do nothing, because the cleared dedup ids don't need to be restored."""
-
-    def describe(self) -> str:
-        return f"Keep each dedup id only on the latest {self.model} that has it"
 
 
 class _SQLOperation(_JobTableOperation):
@@ -196,27 +192,19 @@ class NotifyWorkers(_SQLOperation):
     The operation is idempotent. `model` is the job model, as "app_label.name".
     """
 
-    _build_forwards_sql, _build_backwards_sql = (
-        _create_triggers_sql,
-        db.drop_notify_triggers_sql,
-    )
-    _migration_name_suffix = "notify_workers"
-
-    def describe(self) -> str:
-        return f"Create the PostgreSQL NOTIFY trigger on {self.model}"
+    _build_forwards_sql = _create_triggers_sql
+    _build_backwards_sql = db.drop_notify_triggers_sql
+    migration_name_fragment = "notify_workers"
+    _description = "Create the PostgreSQL NOTIFY trigger on {model}"
 
 
 class ForgetWorkers(NotifyWorkers):
     """Drop the triggers that NotifyWorkers creates."""
 
-    _build_forwards_sql, _build_backwards_sql = (
-        db.drop_notify_triggers_sql,
-        _create_triggers_sql,
-    )
-    _migration_name_suffix = "forget_workers"
-
-    def describe(self) -> str:
-        return f"Drop the PostgreSQL NOTIFY trigger on {self.model}"
+    _build_forwards_sql = db.drop_notify_triggers_sql
+    _build_backwards_sql = _create_triggers_sql
+    migration_name_fragment = "forget_workers"
+    _description = "Drop the PostgreSQL NOTIFY trigger on {model}"
 
 
 class UpdateNotifyTriggers(_SQLOperation):
@@ -226,10 +214,8 @@ class UpdateNotifyTriggers(_SQLOperation):
     """
 
     _build_forwards_sql = _build_backwards_sql = db.create_notify_triggers_sql
-    _migration_name_suffix = "update_notify_triggers"
-
-    def describe(self) -> str:
-        return f"Update the PostgreSQL NOTIFY trigger on {self.model}"
+    migration_name_fragment = "update_notify_triggers"
+    _description = "Update the PostgreSQL NOTIFY trigger on {model}"
 
 
 class StampChanges(_SQLOperation):
@@ -240,11 +226,10 @@ class StampChanges(_SQLOperation):
     the job model, as "app_label.name".
     """
 
-    _build_forwards_sql, _build_backwards_sql = db.create_stamps_sql, db.drop_stamps_sql
-    _migration_name_suffix = "stamp_changes"
-
-    def describe(self) -> str:
-        return f"Create the PostgreSQL trigger that stamps changes to {self.model}"
+    _build_forwards_sql = db.create_stamps_sql
+    _build_backwards_sql = db.drop_stamps_sql
+    migration_name_fragment = "stamp_changes"
+    _description = "Create the PostgreSQL trigger that stamps changes to {model}"
 
 
 class IndexTokens(_SQLOperation):
@@ -256,10 +241,8 @@ class IndexTokens(_SQLOperation):
 
     _build_forwards_sql = db.index_tokens_sql
     _build_backwards_sql = db.restore_token_index_sql
-    _migration_name_suffix = "index_tokens"
-
-    def describe(self) -> str:
-        return f"Rebuild the PostgreSQL index on the claim token of {self.model}"
+    migration_name_fragment = "index_tokens"
+    _description = "Rebuild the PostgreSQL index on the claim token of {model}"
 
 
 class IndexShares(_SQLOperation):
@@ -272,10 +255,8 @@ class IndexShares(_SQLOperation):
 
     _build_forwards_sql = db.index_shares_sql
     _build_backwards_sql = db.unindex_shares_sql
-    _migration_name_suffix = "index_shares"
-
-    def describe(self) -> str:
-        return f"Add the shares to the MySQL index on the claim token of {self.model}"
+    migration_name_fragment = "index_shares"
+    _description = "Add the shares to the MySQL index on the claim token of {model}"
 
 
 class LeaveRoom(_SQLOperation):
@@ -287,14 +268,10 @@ class LeaveRoom(_SQLOperation):
     the job model, as "app_label.name".
     """
 
-    _build_forwards_sql, _build_backwards_sql = (
-        db.set_storage_parameters_sql,
-        db.reset_storage_parameters_sql,
-    )
-    _migration_name_suffix = "leave_room"
-
-    def describe(self) -> str:
-        return f"Lower the PostgreSQL fillfactor of {self.model}"
+    _build_forwards_sql = db.set_storage_parameters_sql
+    _build_backwards_sql = db.reset_storage_parameters_sql
+    migration_name_fragment = "leave_room"
+    _description = "Lower the PostgreSQL fillfactor of {model}"
 
 
 class VacuumSooner(_SQLOperation):
@@ -304,14 +281,10 @@ class VacuumSooner(_SQLOperation):
     The operation is idempotent. `model` is the table's model, as "app_label.name".
     """
 
-    _build_forwards_sql, _build_backwards_sql = (
-        db.set_autovacuum_sql,
-        db.reset_autovacuum_sql,
-    )
-    _migration_name_suffix = "vacuum_sooner"
-
-    def describe(self) -> str:
-        return f"Lower the PostgreSQL autovacuum scale factor of {self.model}"
+    _build_forwards_sql = db.set_autovacuum_sql
+    _build_backwards_sql = db.reset_autovacuum_sql
+    migration_name_fragment = "vacuum_sooner"
+    _description = "Lower the PostgreSQL autovacuum scale factor of {model}"
 
 
 class AddPartialIndex(AddIndex):

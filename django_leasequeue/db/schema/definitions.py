@@ -107,11 +107,6 @@ class PartialIndex(models.Index):
             kwargs["leading"] = False
         return "django_leasequeue.db.PartialIndex", args, kwargs
 
-    def __eq__(self, other: object) -> bool:
-        if not isinstance(other, PartialIndex):
-            return NotImplemented
-        return self.deconstruct() == other.deconstruct()
-
 
 def add_partial_index(
     schema_editor: Any,
