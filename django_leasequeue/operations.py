@@ -45,15 +45,11 @@ class LockRetryMigration(Migration):
             editor.deferred_sql = list(deferred_before)
             new_state = method(state.clone(), editor)
             # The editor would run these statements on exit, with no limit on their waits.
-            _execute_deferred_sql(editor)
+            while editor.deferred_sql:
+                editor.execute(editor.deferred_sql.pop(0), None)
             return new_state
 
         return MigrationLockWaiter(editor.connection, backwards).run(migrate)
-
-
-def _execute_deferred_sql(editor: Any) -> None:
-    while editor.deferred_sql:
-        editor.execute(editor.deferred_sql.pop(0), None)
 
 
 class _JobTableOperation(Operation):
@@ -162,8 +158,6 @@ class _SQLOperation(_JobTableOperation):
         connection = schema_editor.connection
         if not self.allow_migrate_model(connection.alias, model):
             return
-        # Django defers the indexes of a new table, and the statements may change them.
-        _execute_deferred_sql(schema_editor)
         statements = build_statements(connection, model._meta.db_table)
         # A project's own migration and the output of sqlmigrate run without a waiter.
         has_waiter = hasattr(schema_editor, "leasequeue_has_waiter")

@@ -16,6 +16,15 @@ from django_leasequeue.operations import AddPartialIndex, IndexShares, IndexToke
 cheaper_checks = import_module('django_leasequeue.migrations.0019_cheaper_checks')
 
 
+class CreateModelWithIndexes(migrations.CreateModel):
+    """Create a table without deferring its indexes, so that later operations can change them."""
+
+    def database_forwards(self, app_label, schema_editor, from_state, to_state):
+        super().database_forwards(app_label, schema_editor, from_state, to_state)
+        while schema_editor.deferred_sql:
+            schema_editor.execute(schema_editor.deferred_sql.pop(0), None)
+
+
 class Migration(LockRetryMigration):
 
     initial = True
@@ -23,7 +32,7 @@ class Migration(LockRetryMigration):
     replaces = [('leasequeue', '0001_initial'), ('leasequeue', '0002_notify'), ('leasequeue', '0003_queue'), ('leasequeue', '0004_leave_room'), ('leasequeue', '0005_step'), ('leasequeue', '0006_group'), ('leasequeue', '0007_schedule'), ('leasequeue', '0008_group_wait'), ('leasequeue', '0009_slots'), ('leasequeue', '0010_job_permissions'), ('leasequeue', '0011_run_job_permission'), ('leasequeue', '0012_release_and_arguments_permissions'), ('leasequeue', '0013_traces'), ('leasequeue', '0014_schedule_module'), ('leasequeue', '0015_tally'), ('leasequeue', '0016_modify_job_permission'), ('leasequeue', '0017_timeout_and_expiry'), ('leasequeue', '0018_declaration'), ('leasequeue', '0019_cheaper_checks'), ('leasequeue', '0020_dependency'), ('leasequeue', '0021_limits'), ('leasequeue', '0022_limited_index'), ('leasequeue', '0023_dashboard'), ('leasequeue', '0024_monitoring'), ('leasequeue', '0025_nonce_and_superseded_by'), ('leasequeue', '0026_group_members'), ('leasequeue', '0027_worker_stalled_at'), ('leasequeue', '0028_job_redelivered'), ('leasequeue', '0029_worker_usage'), ('leasequeue', '0030_manual_dispatch'), ('leasequeue', '0031_stack_request'), ('leasequeue', '0032_known_error'), ('leasequeue', '0033_index_links'), ('leasequeue', '0034_vacuum_sooner'), ('leasequeue', '0035_notify_queue'), ('leasequeue', '0036_stamp_changes'), ('leasequeue', '0037_waits_and_timed_pause'), ('leasequeue', '0038_timed_worker'), ('leasequeue', '0039_shares'), ('leasequeue', '0040_share_index'), ('leasequeue', '0041_step_details'), ('leasequeue', '0042_worker_idle_seconds')]
 
     operations = [
-        migrations.CreateModel(
+        CreateModelWithIndexes(
             name='Job',
             fields=[
                 ('id', models.BigAutoField(primary_key=True, serialize=False)),
@@ -93,7 +102,7 @@ class Migration(LockRetryMigration):
                 'permissions': [('cancel_job', 'Can cancel jobs'), ('retry_job', 'Can run jobs again'), ('run_job', 'Can run delayed jobs now'), ('modify_job', 'Can change jobs that wait'), ('release_job', 'Can take jobs from their workers'), ('view_job_arguments', 'Can see what jobs were given and returned'), ('dispatch_job', 'Can start tasks by hand'), ('signal_job', 'Can send signals to jobs')],
             },
         ),
-        migrations.CreateModel(
+        CreateModelWithIndexes(
             name='Expiry',
             fields=[
                 ('job_id', models.BigIntegerField(primary_key=True, serialize=False)),

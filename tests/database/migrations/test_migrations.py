@@ -58,7 +58,8 @@ def run_django_command(*arguments, **environment):
 
 @changes_tables
 @pytest.mark.parametrize("home", ["default", "other"])
-def test_migrations_respect_database_router(settings, home):
+@pytest.mark.parametrize("first", ["0001", "0042"], ids=["numbered", "squashed"])
+def test_migrations_respect_database_router(settings, home, first):
     """No table, index or trigger is created on a database that the router excludes."""
 
     class Router:
@@ -66,7 +67,9 @@ def test_migrations_respect_database_router(settings, home):
             return db == home if app_label == APP else None
 
     settings.DATABASE_ROUTERS = [Router()]
-    with scratch_database("other"):
+    with scratch_database("other", migrated=False):
+        migrate("other", first)
+        migrate("other", migration_names()[-1])
         created_tables = set(connections["other"].introspection.table_names())
         assert "django_migrations" in created_tables
         tables = {

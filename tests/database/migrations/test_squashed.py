@@ -74,11 +74,13 @@ def own_migration(empty_database, monkeypatch, settings, tmp_path):
 
 
 def test_both_ways_give_the_same_schema():
-    with scratch_database(migrated=False):
+    # An unusual default reveals a column that lacks its own character set.
+    charset = "latin1" if connections["other"].vendor == "mysql" else None
+    with scratch_database(charset=charset, migrated=False):
         assert migrate(APP, "0001") + migrate(APP, "0042") == REPLACED
         expected, expected_names = catalog(), recorded_names()
     assert "leasequeue_claim" in str(expected)
-    with scratch_database(migrated=False):
+    with scratch_database(charset=charset, migrated=False):
         assert migrate(APP, "0042") == [SQUASHED]
         assert catalog() == expected
         assert recorded_names() == expected_names == [*REPLACED, SQUASHED]
