@@ -16,6 +16,7 @@ from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, clean_expires
+from django_leasequeue.tasks.keywords import TaskExecutionKeywords
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions, TaskSender
 from django_leasequeue.utils.user_code import DefinitionSite
 from django_leasequeue.utils.validation import check_queue_name
@@ -35,6 +36,20 @@ _OVERRIDABLE_OPTIONS = ("max_attempts", "dedup", "concurrency", "rate", "share")
 PER_JOB_OPTIONS = (*_OVERRIDABLE_OPTIONS, *DISPATCH_ONLY_OPTIONS)
 # Time limits that using() may override for a single job. Passing None disables the limit.
 TIME_LIMIT_OPTIONS = ("timeout", "expires")
+# Options that apply to all jobs of a task. A job stores only its function's name, from
+# which the worker looks these up, so two tasks can't use the same function with
+# different values.
+TASK_LEVEL_OPTIONS = tuple(
+    name
+    for name in TaskExecutionKeywords.__annotations__
+    if name not in PER_JOB_OPTIONS
+)
+# Options for which a backend's OPTIONS may set a default for all of its tasks.
+OPTIONS_WITH_BACKEND_DEFAULTS = frozenset(
+    {"max_attempts", *TASK_LEVEL_OPTIONS} - {"aliases", "schedule"}
+)
+# All valid keys of a backend's OPTIONS.
+VALID_BACKEND_OPTIONS = OPTIONS_WITH_BACKEND_DEFAULTS | {"database"}
 
 
 def _option_field(default: Any = None) -> Any:
@@ -47,11 +62,14 @@ def _option_field(default: Any = None) -> Any:
 
 
 if TYPE_CHECKING:
-    _TaskWithJobOptions = Task
+    _TaskWithOptions = Task
 else:
-    _TaskWithJobOptions = make_dataclass(
-        "_TaskWithJobOptions",
-        [(name, Any, _option_field()) for name in PER_JOB_OPTIONS],
+    _TaskWithOptions = make_dataclass(
+        "_TaskWithOptions",
+        [
+            (name, Any, _option_field(INHERIT if name in TIME_LIMIT_OPTIONS else None))
+            for name in (*PER_JOB_OPTIONS, *TASK_LEVEL_OPTIONS)
+        ],
         bases=(Task,),
         frozen=True,
         kw_only=True,
@@ -60,7 +78,7 @@ else:
 
 # slots=True can't be used, because cached_property needs an instance __dict__.
 @dataclass(frozen=True, kw_only=True)
-class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
+class LeaseTask(_TaskWithOptions):  # type: ignore[type-arg]
     """The task class that `@django.tasks.task` creates for a LeaseQueueBackend.
 
     On Django 6.1 and later, and with the backport, `@task(max_attempts=5, timeout=30)`
@@ -68,22 +86,6 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
     passed to using(). On Django 6.0, set the other options in the backend's OPTIONS.
     """
 
-    max_recoveries: int | None = _option_field()
-    backoff: Any = _option_field()
-    timeout: Any = _option_field(INHERIT)
-    expires: Any = _option_field(INHERIT)
-    on_timeout: str | None = _option_field()
-    atomic: bool | None = _option_field()
-    retention: Any = _option_field()
-    aliases: Any = _option_field()
-    schedule: Any = _option_field()
-    retry_on: Any = _option_field()
-    discard_on: Any = _option_field()
-    on_success: Any = _option_field()
-    on_failure: Any = _option_field()
-    on_retry: Any = _option_field()
-    redact: Any = _option_field()
-    manual: bool | None = _option_field()
     # The `timeout` and `expires` values that were passed to using(), by name.
     time_limits: dict[str, Any] | None = _option_field()
 
@@ -133,22 +135,6 @@ def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
             clean_expires(expires)
     except (TypeError, ValueError) as error:
         raise InvalidTask(str(error)) from error
-
-
-# Options that apply to all jobs of a task. A job stores only its function's name, from
-# which the worker looks these up, so two tasks can't use the same function with
-# different values.
-TASK_LEVEL_OPTIONS = tuple(
-    option.name
-    for option in fields(LeaseTask)[len(fields(Task)) :]
-    if option.name not in (*PER_JOB_OPTIONS, "time_limits")
-)
-# Options for which a backend's OPTIONS may set a default for all of its tasks.
-OPTIONS_WITH_BACKEND_DEFAULTS = frozenset(
-    {"max_attempts", *TASK_LEVEL_OPTIONS} - {"aliases", "schedule"}
-)
-# All valid keys of a backend's OPTIONS.
-VALID_BACKEND_OPTIONS = OPTIONS_WITH_BACKEND_DEFAULTS | {"database"}
 
 
 def _build_enqueue_only_option_error(name: str) -> TypeError:
@@ -239,11 +225,7 @@ def copy_task(task: "Task[..., Any]", **values: Any) -> "Task[..., Any]":
     """Return a copy of the task with other field values, bypassing the backend's validation."""
     copy: Task[..., Any] = object.__new__(type(task))
     for task_field in fields(task):
-        value = (
-            values[task_field.name]
-            if task_field.name in values
-            else getattr(task, task_field.name)
-        )
+        value = values.get(task_field.name, getattr(task, task_field.name))
         object.__setattr__(copy, task_field.name, value)
     return copy
 

@@ -30,16 +30,16 @@ class TaskExecutionKeywords(TypedDict, total=False):
     max_recoveries: int | None
     backoff: Callable[[int], Any] | None
     timeout: Duration | None
-    on_timeout: Literal["retry", "fail"]
     expires: Duration | None
+    on_timeout: Literal["retry", "fail"]
     atomic: bool
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None
     concurrency: ConcurrencyOption | None
     rate: RateOption | None
     share: ShareOption | None
-    schedule: Recurrence | Sequence[Recurrence] | None
     retention: Any
     aliases: str | Sequence[str]
+    schedule: Recurrence | Sequence[Recurrence] | None
     retry_on: ExceptionClasses
     discard_on: ExceptionClasses
     on_success: Callback | None
