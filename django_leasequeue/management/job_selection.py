@@ -16,7 +16,6 @@ from django.core.management.base import CommandError
 from django.db.models import Q, QuerySet
 
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.jobs.search import find_newest_matches
 from django_leasequeue.jobs.why.obstacles import (
@@ -206,11 +205,6 @@ def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> lis
     return []
 
 
-def annotate_database_time(jobs: QuerySet[Job]) -> QuerySet[Job]:
-    """Annotate the jobs with the database's current time as `now`."""
-    return jobs.annotate(now=DATABASE_NOW)
-
-
 def usage_error(message: str) -> CommandError:
     """Return a CommandError for invalid usage, with exit code 2."""
     return CommandError(message, returncode=2)
@@ -218,18 +212,7 @@ def usage_error(message: str) -> CommandError:
 
 def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
     """Add the options that filter jobs. `limit` is the default value of --limit."""
-    parser.add_argument(
-        "--queue",
-        type=validate_queue_name_argument,
-        metavar="NAME",
-        help="Only jobs in this queue.",
-    )
-    parser.add_argument(
-        "--task",
-        type=validate_nonempty_argument,
-        metavar="NAME",
-        help="Only jobs of this task, including its aliases.",
-    )
+    add_queue_and_task_arguments(parser)
     parser.add_argument(
         "--status",
         action="append",
@@ -279,6 +262,22 @@ def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
         default=limit,
         metavar="N",
         help=f"Maximum number of jobs, newest first. Default: {limit}.",
+    )
+
+
+def add_queue_and_task_arguments(parser: ArgumentParser) -> None:
+    """Add the options that filter jobs by their queue and task."""
+    parser.add_argument(
+        "--queue",
+        type=validate_queue_name_argument,
+        metavar="NAME",
+        help="Only jobs in this queue.",
+    )
+    parser.add_argument(
+        "--task",
+        type=validate_nonempty_argument,
+        metavar="NAME",
+        help="Only jobs of this task, including its aliases.",
     )
 
 

@@ -23,6 +23,7 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
+    usage_error,
 )
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Schedule
@@ -62,7 +63,7 @@ _INVALID_REQUEST_EXCEPTIONS = (
     DedupConflict,
     DispatchConflict,
 )
-_JSON_OUTPUT_TEXT_FIELDS = (
+_JSON_OUTPUT_FIELDS = (
     "name",
     "task",
     "kind",
@@ -71,8 +72,6 @@ _JSON_OUTPUT_TEXT_FIELDS = (
     "origin",
     "state",
     "problem",
-)
-_JSON_OUTPUT_ACTIVITY_FIELDS = (
     "last_tick",
     "next_tick",
     "fired",
@@ -152,9 +151,7 @@ def run(context: CommandContext) -> str | None:
     action_options = _get_action_options(context)
     rows = Schedule.objects.using(context.database)
     if name is None and action != "list":
-        raise CommandError(
-            f"A schedule name is required: jobs schedules {action} NAME.", returncode=2
-        )
+        raise usage_error(f"A schedule name is required: jobs schedules {action} NAME.")
     try:
         if action == "put":
             _create_or_update_schedule(context, rows, str(name), action_options)
@@ -189,7 +186,7 @@ def _get_action_options(context: CommandContext) -> dict[str, Any]:
     }
     for name in action_options:
         if name not in _OPTIONS_BY_ACTION[action]:
-            raise CommandError(f"'{action}' does not accept --{name}.", returncode=2)
+            raise usage_error(f"'{action}' does not accept --{name}.")
     if "by" in _OPTIONS_BY_ACTION[action]:
         action_options.setdefault("by", get_system_username())
     return action_options
@@ -355,10 +352,7 @@ def _print_warnings(context: CommandContext, schedules: list[Schedule]) -> None:
 
 
 def _schedule_as_dict(schedule: Schedule) -> dict[str, Any]:
-    return {
-        name: getattr(schedule, name)
-        for name in (*_JSON_OUTPUT_TEXT_FIELDS, *_JSON_OUTPUT_ACTIVITY_FIELDS)
-    }
+    return {name: getattr(schedule, name) for name in _JSON_OUTPUT_FIELDS}
 
 
 def _build_schedule_table_row(schedule: Schedule) -> tuple[Any, ...]:

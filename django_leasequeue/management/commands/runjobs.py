@@ -504,27 +504,16 @@ def _query_ignoring_database_errors(
 
 # --- Validating the options
 
+_NEEDS_LONG_RUN = "is for a long-running worker and can't be used with"
 # Options that can't be combined, as (option, conflicting option, error message).
 _CONFLICTING_OPTIONS = (
     ("in_process", "reload", "restarts child processes; --in-process has none."),
     ("in_process", "max_jobs", "replaces child processes; --in-process has none."),
     ("in_process", "max_memory", "replaces child processes; --in-process has none."),
-    (
-        "stop_after",
-        "max_jobs",
-        "is for a long-running worker and can't be used with --stop-after.",
-    ),
-    (
-        "stop_after",
-        "max_memory",
-        "is for a long-running worker and can't be used with --stop-after.",
-    ),
-    ("drain", "reload", "is for a long-running worker and can't be used with --drain."),
-    (
-        "duration",
-        "reload",
-        "is for a long-running worker and can't be used with --for.",
-    ),
+    ("stop_after", "max_jobs", f"{_NEEDS_LONG_RUN} --stop-after."),
+    ("stop_after", "max_memory", f"{_NEEDS_LONG_RUN} --stop-after."),
+    ("drain", "reload", f"{_NEEDS_LONG_RUN} --drain."),
+    ("duration", "reload", f"{_NEEDS_LONG_RUN} --for."),
 )
 # Options that can't be combined with --job, and their default values.
 _OPTIONS_INCOMPATIBLE_WITH_JOB = {

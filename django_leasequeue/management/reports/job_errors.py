@@ -5,15 +5,12 @@ from collections.abc import Iterable, Iterator
 
 from django_leasequeue import db
 from django_leasequeue.jobs.why.causes import summarize_error
-from django_leasequeue.management.arguments import (
-    parse_limit_argument,
-    validate_nonempty_argument,
-    validate_queue_name_argument,
-)
+from django_leasequeue.management.arguments import parse_limit_argument
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
     add_error_arguments,
+    add_queue_and_task_arguments,
     get_error_filter,
     get_task_name_and_aliases,
     usage_error,
@@ -48,18 +45,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="TIME",
         help="Only jobs that failed before this time. Leaves out waiting retries.",
     )
-    parser.add_argument(
-        "--queue",
-        type=validate_queue_name_argument,
-        metavar="NAME",
-        help="Only jobs in this queue.",
-    )
-    parser.add_argument(
-        "--task",
-        type=validate_nonempty_argument,
-        metavar="NAME",
-        help="Only jobs of this task, including its aliases.",
-    )
+    add_queue_and_task_arguments(parser)
     add_error_arguments(parser)
     parser.add_argument(
         "--limit",

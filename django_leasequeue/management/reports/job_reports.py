@@ -37,7 +37,6 @@ from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
     add_filter_arguments,
-    annotate_database_time,
     filter_jobs,
     get_error_filter,
     warn_about_misspelt_filters,
@@ -176,9 +175,9 @@ def _fetch_jobs(context: CommandContext, count: int) -> list[JobWithQueryTime]:
     matching = filter_jobs(context)
     jobs = cast(
         "QuerySet[JobWithQueryTime]",
-        annotate_database_time(matching)
-        .annotate(current_wait=current_wait_expression())
-        .only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
+        matching.annotate(
+            now=DATABASE_NOW, current_wait=current_wait_expression()
+        ).only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
     )
     text, error_filter = context.arguments["search"], get_error_filter(context)
     if not (text or error_filter):
@@ -335,12 +334,11 @@ def add_single_job_arguments(parser: ArgumentParser) -> None:
 
 def show_job(context: CommandContext) -> str | None:
     """Print a job's fields, dependencies, steps, timeline and errors."""
-    rows = context.jobs.filter(pk=context.arguments["id"]).annotate(
-        read_at=DATABASE_NOW
-    )
-    job = rows.first()
+    pk = context.arguments["id"]
+    rows = context.jobs.filter(pk=pk).annotate(read_at=DATABASE_NOW)
+    job = cast("history.JobWithReadTime | None", rows.first())
     if job is None:
-        return f"There is no job {context.arguments['id']} in database {context.database!r}."
+        return f"There is no job {pk} in database {context.database!r}."
     columns = {
         field.name: getattr(job, field.attname) for field in _get_ordered_fields()
     }
@@ -354,7 +352,7 @@ def show_job(context: CommandContext) -> str | None:
         if redaction.reason:
             columns["hidden_because"] = str(redaction.reason)
     events = history.build_timeline(
-        cast("history.JobWithReadTime", job),
+        job,
         history.load_recent_steps(job),
         partial(history.format_step_result, redaction=redaction),
     )
@@ -396,7 +394,7 @@ def show_job(context: CommandContext) -> str | None:
             for name, related in links.items()
             if related
         )
-    _print_steps(context, cast("history.JobWithReadTime", job), steps)
+    _print_steps(context, job, steps)
     context.stdout.write_blank_line()
     context.stdout.write_text("Timeline:")
     context.stdout.write_table(
