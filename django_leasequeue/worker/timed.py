@@ -4,8 +4,7 @@ from dataclasses import replace
 
 from django_leasequeue.queues.timed_workers import record_start
 from django_leasequeue.worker.connections.statement_timeout import (
-    StatementTimeout,
-    remove_statement_timeout,
+    temporary_statement_timeout,
 )
 from django_leasequeue.worker.options import WorkerOptions
 
@@ -15,9 +14,6 @@ def record_timed_start(options: WorkerOptions) -> WorkerOptions:
 
     Database errors propagate, so that the cron service learns of an outage.
     """
-    try:
-        with StatementTimeout(options.database):
-            interval = record_start(options.database, options.selection)
-    finally:
-        remove_statement_timeout(options.database)
+    with temporary_statement_timeout(options.database):
+        interval = record_start(options.database, options.selection)
     return replace(options, start_interval=interval)

@@ -23,8 +23,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.connections.statement_timeout import (
-    StatementTimeout,
-    remove_statement_timeout,
+    temporary_statement_timeout,
 )
 from django_leasequeue.worker.reporting.log import plural
 
@@ -152,13 +151,10 @@ class Command(StrictOptionsCommand):
             # Import the tasks before starting the database timeout, so that slow
             # imports don't count against it.
             registry.autodiscover()
-            try:
-                with StatementTimeout(database):
-                    warnings = get_unknown_queue_warnings(
-                        names, Job.objects.using(database)
-                    )
-            finally:
-                remove_statement_timeout(database)
+            with temporary_statement_timeout(database):
+                warnings = get_unknown_queue_warnings(
+                    names, Job.objects.using(database)
+                )
             for text in warnings:
                 self.stderr.write(self.style.WARNING(text))
 
@@ -167,15 +163,13 @@ def _fetch_health_report(database: str, limits: Limits) -> Health:
     try:
         # Use a timeout, since an unresponsive database is exactly what this command must report.
         jobs = Job.objects.using(database)
-        with StatementTimeout(database), db.add_migration_hint(jobs):
+        with temporary_statement_timeout(database), db.add_migration_hint(jobs):
             return health(database, limits, session_details=True)
     except Error as error:
         message = format_error(error)
         raise CommandError(
             f"The database {database!r} could not be queried: {message}", returncode=2
         ) from error
-    finally:
-        remove_statement_timeout(database)
 
 
 def _parse_optional_duration_argument(text: str) -> float | None:

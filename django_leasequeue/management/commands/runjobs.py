@@ -54,8 +54,7 @@ from django_leasequeue.worker.connections.proxies import (
     observe_pool_mode,
 )
 from django_leasequeue.worker.connections.statement_timeout import (
-    StatementTimeout,
-    remove_statement_timeout,
+    temporary_statement_timeout,
 )
 from django_leasequeue.worker.execution.thread_pool import TooManyThreads
 from django_leasequeue.worker.options import InvalidOption, WorkerOptions
@@ -207,8 +206,7 @@ class Command(StrictOptionsCommand):
         try:
             with ExitStack() as stack:
                 for alias in connections:
-                    stack.callback(remove_statement_timeout, alias)
-                    stack.enter_context(StatementTimeout(alias))
+                    stack.enter_context(temporary_statement_timeout(alias))
                 with without_tracing():
                     super().check(*args, **kwargs)
         except (InterfaceError, OperationalError) as error:
@@ -450,7 +448,7 @@ def _inspect_server(database: str) -> None:
     """
     connection = connections[database]
     try:
-        with StatementTimeout(database):
+        with temporary_statement_timeout(database):
             error = check_server_product(connection)
             is_postgresql = connection.vendor == "postgresql"
             if is_postgresql and get_pool_mode(connection) == "unknown":
@@ -463,19 +461,14 @@ def _inspect_server(database: str) -> None:
     except (InterfaceError, OperationalError):
         connection.close()
         return  # The worker waits for an unreachable server.
-    finally:
-        remove_statement_timeout(database)
     if error and not error.is_silenced():
         raise CommandError(f"{error.msg} {error.hint} ({error.id})")
 
 
 def warn_about_connection_limit(options: WorkerOptions) -> None:
     """Warn if this worker and the live ones could exceed the server's limit on connections."""
-    try:
-        with StatementTimeout(options.database):
-            messages = list(check_connection_limit(options.database, options))
-    finally:
-        remove_statement_timeout(options.database)
+    with temporary_statement_timeout(options.database):
+        messages = list(check_connection_limit(options.database, options))
     for message in messages:
         if not message.is_silenced():
             logger.warning(

@@ -26,7 +26,7 @@ from django_leasequeue.worker.connections.job_connections import (
 )
 from django_leasequeue.worker.connections.statement_timeout import (
     StatementTimeout,
-    remove_statement_timeout,
+    temporary_statement_timeout,
 )
 from django_leasequeue.worker.reporting.log import logger, plural
 
@@ -202,7 +202,7 @@ def get_unapplied_migrations(database: str) -> list[str]:
     label = Job._meta.app_label
     connection = connections[database]
     try:
-        with StatementTimeout(database):
+        with temporary_statement_timeout(database):
             executor = MigrationExecutor(connection)
             if not has_applied_migrations(connection, label) and _has_all_columns(
                 connection
@@ -214,8 +214,6 @@ def get_unapplied_migrations(database: str) -> list[str]:
         )
         connection.close()
         return []
-    finally:
-        remove_statement_timeout(database)
     targets = [key for key in executor.loader.graph.leaf_nodes() if key[0] == label]
     plan = executor.migration_plan(targets)
     return [migration.name for migration, _ in plan if migration.app_label == label]

@@ -10,6 +10,8 @@ machine has vanished. The connections of tasks are not affected.
 
 import threading
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -170,6 +172,16 @@ def _get_timeout_seconds() -> float:
     return min(
         max(lease / _LEASE_TO_TIMEOUT_RATIO, _MIN_TIMEOUT_SECONDS), _MAX_TIMEOUT_SECONDS
     )
+
+
+@contextmanager
+def temporary_statement_timeout(database: str) -> Iterator[None]:
+    """Apply a StatementTimeout to a block, and then restore the connection's settings."""
+    try:
+        with StatementTimeout(database):
+            yield
+    finally:
+        remove_statement_timeout(database)
 
 
 def remove_statement_timeout(database: str) -> None:

@@ -11,10 +11,10 @@ from django.db import OperationalError, connection
 from django.utils import translation
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring import figures
 from django_leasequeue.tasks import registry
+from django_leasequeue.worker.connections import statement_timeout
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing_statements
@@ -121,7 +121,7 @@ def test_tasks_are_imported_outside_statement_timeout(check, monkeypatch):
             calls.append("limit")
             return super().__enter__()
 
-    monkeypatch.setattr(checkjobs, "StatementTimeout", Noted)
+    monkeypatch.setattr(statement_timeout, "StatementTimeout", Noted)
     monkeypatch.setattr(registry, "autodiscover", lambda: calls.append("import"))
     assert check("--queue=mial", "--no-worker-needed")[0] == 0
     assert calls[:3] == ["limit", "import", "limit"]
