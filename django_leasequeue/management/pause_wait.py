@@ -11,6 +11,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import get_protocol
+from django_leasequeue.monitoring.current import scan_running_jobs
 from django_leasequeue.queues.queue_pauses import SLOW_CLAIM_SECONDS, PausedQueues
 from django_leasequeue.worker.reporting.log import plural
 
@@ -52,8 +53,7 @@ def wait_for_running_jobs(
 
 def _describe_running_jobs(name: str, using: str) -> list[str]:
     """Describe each running job. Raise CommandError if more jobs may start."""
-    jobs = Job.objects.using(using).running().order_by("processing_until", "id")
-    jobs = db.force_index(jobs, "leasequeue_lease")
+    jobs = scan_running_jobs(Job.objects.using(using))
     with convert_database_errors(jobs):
         expired = jobs.filter(processing_until__lte=db.DatabaseNow())
         abandoned = _find_abandoned(list(expired.values_list("pk", flat=True)), using)

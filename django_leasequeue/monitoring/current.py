@@ -374,12 +374,16 @@ def _get_pause_details(row: Queue | None) -> dict[str, Any]:
     return {name: getattr(row, name) for name in names}
 
 
+def scan_running_jobs(rows: QuerySet[Job], **filters: Any) -> QuerySet[Job]:
+    """Return the matching running jobs, read from the lease index in its order."""
+    jobs = rows.filter(status=Status.RUNNING, **filters)
+    return db.force_index(jobs.order_by("processing_until", "id"), "leasequeue_lease")
+
+
 def _read_running_jobs(rows: QuerySet[Job]) -> list[Any]:
-    running = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
-    running = running.order_by("processing_until", "id")
+    running = scan_running_jobs(rows, processing_until__isnull=False)
     running = running.annotate(lease_past=Q(processing_until__lte=db.DatabaseNow()))
     columns = running.values_list("queue", "worker", "lease_past", named=True)
-    columns = db.force_index(columns, "leasequeue_lease")
     return list(columns[: MAX_JOB_COUNT + 1])
 
 
@@ -572,12 +576,11 @@ def running(using: str, *, expired: bool = True) -> tuple[list[RunningJob], bool
     expired, which also skips the index entries that an old snapshot retains.
     """
     rows = Job.objects.using(using)
-    queryset = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
+    queryset = scan_running_jobs(rows, processing_until__isnull=False)
     if not expired:
         queryset = queryset.filter(processing_until__gt=db.DatabaseNow())
-    queryset = queryset.annotate(now=DATABASE_NOW).order_by("processing_until", "id")
+    queryset = queryset.annotate(now=DATABASE_NOW)
     columns = ("id", "task", "queue", "worker", "last_attempted_at")
-    queryset = db.force_index(queryset, "leasequeue_lease")
     records = list(
         queryset.values_list(*columns, "processing_until", "now")[
             : MAX_RUNNING_JOBS + 1

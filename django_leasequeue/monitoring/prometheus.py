@@ -19,6 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.problems import old_snapshots
 from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.runs.run_stats import BUCKET_BOUNDS
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.queues.thread_usage import sum_thread_usage
 
@@ -139,7 +140,7 @@ def _collect_usage_metrics(
 
 def _collect_run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:
     labels = ["queue", "task"]
-    bounds = [*(str(float(bound)) for bound in run_counts.BUCKET_BOUNDS), "+Inf"]
+    bounds = [*(str(float(bound)) for bound in BUCKET_BOUNDS), "+Inf"]
     outcomes = CounterMetricFamily(
         "leasequeue_runs", "Finished runs.", labels=[*labels, "outcome"]
     )

@@ -25,6 +25,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
 )
 from django_leasequeue.tasks.job_spec import PreparedJob
+from django_leasequeue.tasks.tracebacks import get_class_path
 from django_leasequeue.utils.loggers import PackageLogger, in_worker_thread
 from django_leasequeue.worker.reporting import output
 
@@ -75,9 +76,7 @@ def trace_dispatch(
             results = store()
         except Exception as error:
             span.set_status(StatusCode.ERROR)
-            span.set_attribute(
-                "error.type", f"{type(error).__module__}.{type(error).__qualname__}"
-            )
+            span.set_attribute("error.type", get_class_path(type(error)))
             raise
         if len(results) == 1:
             [(job, outcome)] = results

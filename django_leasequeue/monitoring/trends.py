@@ -172,13 +172,7 @@ def record_minute_counts(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
     minutes = _get_uncounted_minutes(tallies, now)
     if not minutes:
         return 0
-    status_keys = [
-        (status, queue, task)
-        for status in sorted(FINAL)
-        for queue, task in db.get_finished_queue_task_pairs(
-            jobs.model._meta.db_table, status, _MAX_TASKS_PER_STATUS, jobs.db
-        )
-    ]
+    status_keys = read_finished_job_kinds(jobs, _MAX_TASKS_PER_STATUS)
     minutes = minutes[-max(1, _MAX_INDEX_LOOKUPS // max(1, len(status_keys))) :]
     counts = _count_finished_jobs_per_minute(jobs, status_keys, minutes)
     arrivals = _count_dispatches_per_minute(jobs, minutes)
@@ -197,6 +191,20 @@ def record_minute_counts(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
     )
     tallies.filter(minute__lt=now - _MINUTE_COUNTS_RETENTION).delete()
     return len(minutes)
+
+
+def read_finished_job_kinds(
+    jobs: QuerySet[Job], limit: int
+) -> list[tuple[str, str, str]]:
+    """Return the distinct (status, queue, task) of finished jobs, up to `limit` per status."""
+    table = jobs.model._meta.db_table
+    return [
+        (status.value, queue, task)
+        for status in sorted(FINAL)
+        for queue, task in db.get_finished_queue_task_pairs(
+            table, status, limit, jobs.db
+        )
+    ]
 
 
 def floor_to_minute(value: datetime) -> datetime:
@@ -220,9 +228,9 @@ def _get_uncounted_minutes(tallies: QuerySet[Tally], now: datetime) -> list[date
 
 def _count_finished_jobs_per_minute(
     jobs: QuerySet[Job],
-    status_keys: list[tuple[Status, str, str]],
+    status_keys: list[tuple[str, str, str]],
     minutes: list[datetime],
-) -> dict[datetime, Counter[Status]]:
+) -> dict[datetime, Counter[str]]:
     lookups = [(minute, key) for minute in minutes for key in status_keys]
     filters = [
         {
@@ -237,7 +245,7 @@ def _count_finished_jobs_per_minute(
     numbers = db.count_up_to_limit(
         jobs.order_by(), "leasequeue_finished", filters, _MAX_COUNT_PER_MINUTE
     )
-    counts: dict[datetime, Counter[Status]] = defaultdict(Counter)
+    counts: dict[datetime, Counter[str]] = defaultdict(Counter)
     for (minute, (status, _, _)), number in zip(lookups, numbers, strict=True):
         counts[minute][status] += number
     return counts

@@ -52,10 +52,8 @@ from django_leasequeue.monitoring import (
     WorkerFigures,
     overview,
 )
-from django_leasequeue.monitoring.runs.run_counts import (
-    RunStats,
-    read_task_stats,
-)
+from django_leasequeue.monitoring.runs.run_counts import read_task_stats
+from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.queues.thread_usage import format_thread_usage, sum_thread_usage
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.states import Status

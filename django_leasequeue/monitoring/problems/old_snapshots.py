@@ -16,8 +16,9 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue import db
 from django_leasequeue.models import Job, Tally
+from django_leasequeue.monitoring.current import scan_running_jobs
 from django_leasequeue.monitoring.runs.run_counts import count_runs_since
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.monitoring.trends import read_finished_job_kinds
 from django_leasequeue.utils.time_formats import format_duration
 
 # A snapshot is reported once this many jobs have finished since it was taken.
@@ -74,7 +75,8 @@ def find_old_snapshot(using: str) -> OldSnapshot | None:
     min_seconds = MIN_STANDBY_SECONDS if is_standby else MIN_SNAPSHOT_SECONDS
     if holder.seconds is not None and holder.seconds < min_seconds:
         return None
-    now, kinds = db.database_now(using), _read_finished_job_kinds(rows)
+    now = db.database_now(using)
+    kinds = read_finished_job_kinds(rows, _MAX_TASKS_PER_STATUS)
     held_seconds = holder.seconds or 0
     if holder.xid is not None:
         held_seconds = _estimate_seconds_since_xid(
@@ -92,16 +94,6 @@ def find_old_snapshot(using: str) -> OldSnapshot | None:
     ):
         return OldSnapshot(holder, seconds)
     return None
-
-
-def _read_finished_job_kinds(rows: QuerySet[Job]) -> _JobKinds:
-    return [
-        (status.value, queue, task)
-        for status in sorted(FINAL)
-        for queue, task in db.get_finished_queue_task_pairs(
-            Job._meta.db_table, status, _MAX_TASKS_PER_STATUS, rows.db
-        )
-    ]
 
 
 def _have_jobs_finished(
@@ -166,7 +158,7 @@ def _is_purge_held_back(rows: QuerySet[Job]) -> bool:
     entries -= 2 * running
     since = db.database_now(rows.db) - timedelta(seconds=MIN_SNAPSHOT_SECONDS)
     return entries >= threshold and not _have_jobs_finished(
-        rows, _read_finished_job_kinds(rows), since, entries // 4
+        rows, read_finished_job_kinds(rows, _MAX_TASKS_PER_STATUS), since, entries // 4
     )
 
 
@@ -213,16 +205,13 @@ def _find_job_that_began_with(using: str, holder: db.SnapshotHolder) -> Any:
     if holder.kind != "session" or holder.seconds is None:
         return None
     # Allow a second for MySQL's rounding, and for the time since the holder was read.
-    jobs = Job.objects.using(using).filter(
-        status=Status.RUNNING,
+    jobs = scan_running_jobs(
+        Job.objects.using(using),
         processing_until__gt=db.DatabaseNow(),
         last_attempted_at__gt=db.DatabaseNow(-holder.seconds - _MAX_SECONDS_FROM_CLAIM),
         last_attempted_at__lt=db.DatabaseNow(-holder.seconds + 1),
     )
-    columns = jobs.order_by("processing_until", "id").values_list(
-        "pk", "task", named=True
-    )
-    candidates = list(db.force_index(columns, "leasequeue_lease")[:2])
+    candidates = list(jobs.values_list("pk", "task", named=True)[:2])
     return candidates[0] if len(candidates) == 1 else None
 
 

@@ -21,6 +21,7 @@ from django_leasequeue.concurrency import Limit, get_job_limits, slots, waiting_
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.models import Job, Queue, Worker
+from django_leasequeue.monitoring.current import scan_running_jobs
 from django_leasequeue.queues.queue_pauses import PausedQueues, was_paused_after
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
@@ -64,12 +65,8 @@ def find_stuck_jobs(
 
 def _find_abandoned_running_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
     """Return the running jobs whose worker is gone and whose lease expired before `cutoff`."""
-    expired = rows.filter(status=Status.RUNNING, processing_until__lte=cutoff)
-    columns = expired.order_by("processing_until", "id").values_list(
-        "pk", "queue", "worker", named=True
-    )
-    columns = db.force_index(columns, "leasequeue_lease")
-    jobs = list(columns[:PAGE_SIZE])
+    expired = scan_running_jobs(rows, processing_until__lte=cutoff)
+    jobs = list(expired.values_list("pk", "queue", "worker", named=True)[:PAGE_SIZE])
     if not jobs:
         return []
     # Ignore the jobs of live workers. Their lease may only have expired because the

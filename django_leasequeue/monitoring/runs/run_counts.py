@@ -25,23 +25,7 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.models import Job, RunCount
-from django_leasequeue.monitoring.runs.run_stats import (
-    BUCKET_BOUNDS,
-    RunStats,
-    sum_stored_stats,
-)
-
-__all__ = [
-    "BUCKET_BOUNDS",
-    "RunCountReport",
-    "RunStats",
-    "count_runs_since",
-    "merge_worker_reports",
-    "read_archived_counts",
-    "read_first_count_time",
-    "read_task_stats",
-    "read_total_run_stats",
-]
+from django_leasequeue.monitoring.runs.run_stats import RunStats, sum_stored_stats
 
 # The maximum number of (queue, task) pairs counted individually. Further pairs are
 # counted under OVERFLOW_LABEL.

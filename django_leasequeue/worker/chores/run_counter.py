@@ -4,6 +4,7 @@ import threading
 from collections import defaultdict
 
 from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from django_leasequeue.worker.connections.shared_connections import share_connections
@@ -25,7 +26,7 @@ class RunCounter(BackgroundThread):
         self._database_retry = DatabaseRetry("store run counts", database)
         self._lock = threading.Lock()
         self._stats_by_queue_and_task: run_counts.StatsByQueueAndTask = defaultdict(
-            run_counts.RunStats
+            RunStats
         )
         self._unsent_report: run_counts.RunCountReport | None = None
 
@@ -58,7 +59,7 @@ class RunCounter(BackgroundThread):
         with self._lock:
             counts, self._stats_by_queue_and_task = (
                 self._stats_by_queue_and_task,
-                defaultdict(run_counts.RunStats),
+                defaultdict(RunStats),
             )
         if counts:
             self._unsent_report = run_counts.RunCountReport(self._database, counts)

@@ -25,6 +25,7 @@ from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.outcomes import (
     OUTCOME_NAMES,
     Cancelled,
@@ -162,7 +163,7 @@ class TimedOutRun:
             return settled.write_status, None
         ended_as, outcome = outcome, Cancelled() if settled.cancelled else outcome
         log_outcome(job, outcome, self.elapsed_seconds, ended_as)
-        stats = run_counts.RunStats()
+        stats = RunStats()
         stats.record_run(OUTCOME_NAMES[type(outcome)], None, self.elapsed_seconds)
         # Ignore errors in saving the statistics: the outcome is stored, so the job's
         # callbacks must still run.
