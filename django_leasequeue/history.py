@@ -42,6 +42,7 @@ from django_leasequeue.utils.time_formats import (
     format_duration,
     format_local_time,
     format_seconds,
+    parse_aware_datetime,
     serialize_datetimes,
 )
 
@@ -601,11 +602,6 @@ def _build_lease_expiry_event(job: Job, until: datetime, now: datetime) -> Event
     held_seconds = (until - since).total_seconds() if since else 0.0
     renewed = held_seconds > conf.lease(job.queue) + 1
     data = {"worker": job.worker, "until": until, "renewed": renewed}
-    params = {
-        "worker": job.worker,
-        "until": format_local_time(until),
-        "held": format_duration(held_seconds),
-    }
     if until <= now:
         message_template = _("The lease of %(worker)s expired without a renewal.")
     elif renewed:
@@ -614,7 +610,7 @@ def _build_lease_expiry_event(job: Job, until: datetime, now: datetime) -> Event
         )
     else:
         message_template = _("The lease of %(worker)s expires, unless it is renewed.")
-    return Event(until, Kind.LEASE_ENDS, message_template % params, data=data)
+    return Event(until, Kind.LEASE_ENDS, message_template % data, data=data)
 
 
 # --- Failed attempts and lost workers
@@ -870,12 +866,3 @@ def _has_cancel_event(job: Job) -> bool:
         events.CANCELLED,
         events.SUPERSEDED,
     )
-
-
-def parse_aware_datetime(text: Any) -> datetime | None:
-    """Parse an ISO 8601 string. Return None if it is invalid or has no UTC offset."""
-    try:
-        at = datetime.fromisoformat(text)
-    except (TypeError, ValueError):
-        return None
-    return None if at.utcoffset() is None else at

@@ -1,6 +1,5 @@
 """Build a django.tasks.TaskResult for a job, from its row or from a worker's in-memory data."""
 
-from collections.abc import Callable
 from dataclasses import fields
 from datetime import datetime
 from functools import partial
@@ -73,8 +72,6 @@ check_result_fields(
         *_LAZILY_DESERIALIZED_FIELDS,
     },
 )
-
-FieldLoader = Callable[[], dict[str, Any]]
 
 
 class JobResult(TaskResult):  # type: ignore[type-arg]

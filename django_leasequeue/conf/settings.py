@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from importlib import import_module
-from typing import Any
+from typing import Any, Protocol
 
 from django.conf import settings as django_settings
 from django.core.exceptions import ImproperlyConfigured
@@ -33,6 +33,15 @@ _RETENTION_RULE_KEYS = ("age", "count")
 
 
 # --- Setting types
+
+
+class Setting(Protocol):
+    """The interface of the setting types below."""
+
+    @property
+    def default(self) -> Any: ...
+
+    def parse(self, setting_path: str, value: Any) -> Any: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,23 +314,6 @@ class CustomSetting:
             raise InvalidSetting("E003", f"{setting_path}: {error}") from error
         except ValueError as error:
             raise InvalidSetting("E004", f"{setting_path}: {error}") from error
-
-
-Setting = (
-    CustomSetting
-    | DurationSetting
-    | TimeLimitSetting
-    | IntegerSetting
-    | OptionalIntegerSetting
-    | RateSetting
-    | BooleanSetting
-    | ImmediateSetting
-    | PoolModeSetting
-    | TracingSetting
-    | BackoffSetting
-    | DottedNamesSetting
-    | RetentionSetting
-)
 
 
 # --- Keys and defaults

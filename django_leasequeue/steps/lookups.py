@@ -75,6 +75,12 @@ def needs_locking_read(using: str) -> bool:
     return can_bypass_snapshot and not db.reads_see_latest_commits(connection)
 
 
+def filter_recorded_steps(rows: QuerySet[Job], ids: Collection[int]) -> QuerySet[Step]:
+    """Return the steps that runs of these jobs have recorded in the current round."""
+    steps = get_step_queryset(rows)
+    return steps.filter(job_id__in=ids, round=F("job__round"), attempt__gt=0)
+
+
 def find_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> dict[int, bool]:
     """Find the jobs whose runs have recorded steps in the current round.
 
@@ -83,9 +89,7 @@ def find_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> dict[int,
     """
     if not ids:
         return {}
-    steps = get_step_queryset(rows).filter(
-        job_id__in=ids, round=F("job__round"), attempt__gt=0
-    )
+    steps = filter_recorded_steps(rows, ids)
     if needs_locking_read(rows.db):
         locked = db.force_index(steps.select_for_update(), "leasequeue_step_name")
         found = set(locked.annotate(is_open=OPEN_WAIT).values_list("job_id", "is_open"))

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from django.db.models import F, Q, QuerySet
+from django.db.models import Q, QuerySet
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
@@ -23,6 +23,7 @@ from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import (
     OPEN_WAIT,
+    filter_recorded_steps,
     find_jobs_with_steps,
     get_step_queryset,
 )
@@ -30,7 +31,7 @@ from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.tasks.tracebacks import get_class_path
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job, Step
+    from django_leasequeue.models import Job
 
 _TIMED_OUT = Q(kind=StepKind.SIGNAL.value, signalled_at=None, ended_at__isnull=False)
 # Matches the traceback of an error that was raised inside a step.
@@ -47,7 +48,7 @@ def list_completed_step_names(
     rows: QuerySet[Job], ids: Collection[int], limit: int
 ) -> list[str]:
     """Return the distinct names among the first `limit` completed steps of these jobs."""
-    steps = _get_records(rows, ids).filter(kind=None)
+    steps = filter_recorded_steps(rows, ids).filter(kind=None)
     return [*dict.fromkeys(steps.order_by("pk").values_list("name", flat=True)[:limit])]
 
 
@@ -56,7 +57,7 @@ def delete_fatal_timeouts(rows: QuerySet[Job], ids: Collection[int]) -> None:
 
     Lock the jobs' rows first.
     """
-    timeouts = _get_records(rows, ids).filter(_TIMED_OUT)
+    timeouts = filter_recorded_steps(rows, ids).filter(_TIMED_OUT)
     jobs = db.filter_by_ids(rows, set(timeouts.values_list("job_id", flat=True)))
     fatal = [
         pk
@@ -71,7 +72,7 @@ def delete_fatal_timeouts(rows: QuerySet[Job], ids: Collection[int]) -> None:
 
 def _find_fatal_timeouts(rows: QuerySet[Job], job_id: int, errors: object) -> set[int]:
     """Return the ids of the timeouts that the task didn't catch, or didn't move past."""
-    records, error = _get_records(rows, [job_id]), get_last_entry(errors)
+    records, error = filter_recorded_steps(rows, [job_id]), get_last_entry(errors)
     waits = records.filter(kind=StepKind.SIGNAL.value).order_by("pk")
     # A task has moved past a timeout if it has waited for the signal again.
     latest = {
@@ -104,8 +105,3 @@ def _find_fatal_timeouts(rows: QuerySet[Job], job_id: int, errors: object) -> se
         )
         fatal.update(overdue.values_list("pk", flat=True))
     return fatal
-
-
-def _get_records(rows: QuerySet[Job], ids: Collection[int]) -> QuerySet[Step]:
-    steps = get_step_queryset(rows)
-    return steps.filter(job_id__in=ids, round=F("job__round"), attempt__gt=0)

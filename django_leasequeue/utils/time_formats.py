@@ -33,6 +33,15 @@ def serialize_datetimes(values: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def parse_aware_datetime(text: Any) -> datetime | None:
+    """Parse an ISO 8601 string. Return None if it is invalid or has no UTC offset."""
+    try:
+        at = datetime.fromisoformat(text)
+    except (TypeError, ValueError):
+        return None
+    return None if at.utcoffset() is None else at
+
+
 def format_seconds(seconds: float) -> str:
     """Format a number of seconds to the millisecond, without an exponent or trailing zeros."""
     return f"{seconds:.3f}".rstrip("0").rstrip(".")

@@ -34,6 +34,7 @@ from django_leasequeue.jobs.why.causes import get_last_error
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import Status
 from django_leasequeue.steps.reports import has_open_steps_expression
+from django_leasequeue.utils.time_formats import parse_aware_datetime
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -69,7 +70,7 @@ class StoredError:
         if name == _RETRY_CLASS_PATH:
             # Retry says nothing about the cause. Each retry of a Celery task raises it.
             name = find_chained_class(traceback) or name
-        at = _parse_time(error["at"])
+        at = parse_aware_datetime(error["at"])
         if name in GROUP_CLASS_PATHS and (member := find_first_member(traceback)):
             return cls(task, *member, traceback, at, group_class=name)
         return cls(task, name, error["message"], traceback, at)
@@ -164,7 +165,7 @@ def _decode_last_entry(text: str) -> dict[str, Any]:
 def _awaits_retry(row: Any, entry: dict[str, Any]) -> bool:
     """Return whether a pending job's last error occurred since it was last started over."""
     if row.has_open_steps and row.last_attempted_at:
-        at = _parse_time(get_last_error([entry])["at"])
+        at = parse_aware_datetime(get_last_error([entry])["at"])
         if at is not None and at < row.last_attempted_at:
             return False  # The retry has run, and ended in a loop, sleep or wait.
     # Outages, unknown tasks and lost workers use up no attempt.
@@ -173,14 +174,6 @@ def _awaits_retry(row: Any, entry: dict[str, Any]) -> bool:
         or entry.get("round") == row.round
         or (row.recoveries and "death" in entry)
     )
-
-
-def _parse_time(text: str) -> datetime | None:
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        return None
-    return None if at.utcoffset() is None else at
 
 
 @dataclass(frozen=True, slots=True)

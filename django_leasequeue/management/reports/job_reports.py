@@ -58,6 +58,7 @@ from django_leasequeue.utils.time_formats import (
     format_duration,
     format_local_time,
     format_seconds,
+    parse_aware_datetime,
 )
 from django_leasequeue.workflows import dependencies
 
@@ -508,7 +509,7 @@ def _print_errors(context: CommandContext, errors: Any) -> None:
         context.stdout.write_text(f"{name}: {message}", lines=True)
         metadata = [
             f"{key}: "
-            f"{raw if (at := history.parse_aware_datetime(raw)) is None else format_local_time(at)}"
+            f"{raw if (at := parse_aware_datetime(raw)) is None else format_local_time(at)}"
             for key, raw in entry.items()
             if key not in separate_keys
         ]

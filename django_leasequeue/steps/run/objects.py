@@ -22,7 +22,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.managers import Dispatch
 from django_leasequeue.steps.run import library_errors
-from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.tracebacks import get_class_path, safe_str
 from django_leasequeue.tasks.values import serialization
 
 Description = list[Any]
@@ -85,7 +85,7 @@ class Describer:
             ]
             if id(value) in errors:
                 return ["parent", errors.index(id(value))]
-            classes = [_get_path(base) for base in kind.__mro__]
+            classes = [get_class_path(base) for base in kind.__mro__]
             state = {name: describe(part) for name, part in _get_state(value).items()}
             message = safe_str(value)[:MAX_MESSAGE_LENGTH]
             general = ["exception", classes, message, state]
@@ -117,7 +117,7 @@ class Describer:
         if kind in _COLLECTIONS.values():
             return [kind.__name__, [describe(part) for part in value]]
         if issubclass(kind, Enum):
-            return ["enum", _get_path(kind), describe(value.value)]
+            return ["enum", get_class_path(kind), describe(value.value)]
         if kind is bytes:
             return ["bytes", describe(value.hex())]
         self.is_complete = False
@@ -151,10 +151,6 @@ def _get_kept_attributes(value: Any) -> dict[str, Any]:
         if bytes in map(type, getattr(value, "__dict__", {}).values()):
             kept |= {"text": value.text, "content": value.content}
     return kept
-
-
-def _get_path(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def _get_state(error: BaseException) -> dict[str, Any]:
@@ -302,9 +298,9 @@ def _get_loaded_classes(base: type) -> dict[str, list[Any]]:
     remaining = [base]
     for kind in remaining:
         if _SUBSTITUTE not in vars(kind) and kind not in classes.setdefault(
-            _get_path(kind), []
+            get_class_path(kind), []
         ):
-            classes[_get_path(kind)].append(kind)
+            classes[get_class_path(kind)].append(kind)
             remaining += type.__subclasses__(kind)
     return classes
 
