@@ -29,18 +29,15 @@ from django_leasequeue.schedules.declarations import (
 from django_leasequeue.tasks.recurrence import MISSED_RUN_THRESHOLD
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
+from django_leasequeue.worker.chores.chore import BackgroundChore
 from django_leasequeue.worker.connections.connection_threads import (
     share_cache_and_backend_clients,
 )
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
-from django_leasequeue.worker.connections.shared_connections import (
-    share_connections,
-    use_own_connection,
-)
+from django_leasequeue.worker.connections.shared_connections import use_own_connection
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.threads import BackgroundThread
 
 # The polling intervals when there are active schedules, and when there are none.
 _POLL_SECONDS, _IDLE_POLL_SECONDS = 5.0, 30.0
@@ -90,7 +87,7 @@ def has_tick_receivers() -> bool:
     )
 
 
-class Scheduler(BackgroundThread):
+class Scheduler(BackgroundChore):
     """A background thread that creates the jobs of schedules, from `start()` until `close()`.
 
     Every worker runs one and there is no leader: the first to lock a due schedule
@@ -108,9 +105,10 @@ class Scheduler(BackgroundThread):
     _missed_after = MISSED_RUN_THRESHOLD
 
     def __init__(self, database: str) -> None:
-        super().__init__("leasequeue-ticker")
-        self._database = database
-        self._database_retry = DatabaseRetry("check schedules", database)
+        super().__init__(
+            self._check, 0, database, "check schedules", thread="leasequeue-ticker"
+        )
+        self.timeout = nullcontext()  # Each schedule gets a timeout of its own.
         self._poller_retry = DatabaseRetry("poll periodic tasks", database)
         self._statement_timeout = StatementTimeout(database)
         self._started_at = clock.now()
@@ -133,12 +131,11 @@ class Scheduler(BackgroundThread):
 
     def run_until_stopped(self) -> None:
         share_cache_and_backend_clients()
-        with share_connections(self._database):
-            pause = random.uniform(0, self._max_start_delay_seconds)
-            while not self._stop_event.wait(pause):
-                with self._database_retry:
-                    pause = self.run_once()
-                pause = self._database_retry.retry_delay or pause
+        self.run_in(random.uniform(0, self._max_start_delay_seconds))
+        super().run_until_stopped()
+
+    def _check(self) -> None:
+        self.run_in(self.run_once())
 
     def run_once(self) -> float:
         """Sync the schedules declared in code, and create the jobs that are due.

@@ -294,7 +294,7 @@ class InProcessWorker:
         reply_in_thread(self._held_runs.get_run(token, job_id), send)
 
 
-class OneJobWorker(InProcessWorker):
+class OneJobWorker(InProcessWorker, JobSource):
     """A worker that claims and runs only the job with the id `options.job`, and then exits."""
 
     def __init__(self, options: WorkerOptions) -> None:

@@ -44,9 +44,6 @@ class BackgroundThread:
     It is meant for housekeeping, which the worker waits for only briefly at exit.
     """
 
-    # A worker that exits once nothing is due keeps running while this is true.
-    has_due_work = False
-
     def __init__(self, name: str) -> None:
         self._stop_event = threading.Event()
         self._thread = threading.Thread(

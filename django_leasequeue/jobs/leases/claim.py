@@ -25,7 +25,7 @@ A due job is skipped if:
   states.py).
 - It has expired (not_expired_condition in db/vendors/base.py).
 - It needs a process of its own and the claim is for ordinary jobs, or the reverse
-  (JobIsolationPolicy in worker/child/loop.py).
+  (JobIsolationPolicy in worker/child/isolation.py).
 - The claim already has as many jobs as it requested (Executor in
   worker/execution/executor.py).
 - The claim gave up after reading many jobs that must wait (_start_jobs_within_limits).

@@ -24,6 +24,7 @@ from django_leasequeue.models import Job, Queue
 from django_leasequeue.queues.queue_pauses import SLOW_CLAIM_SECONDS, PausedQueues
 from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.worker.child.rate_forecast import will_rate_allow_a_job
+from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.connections.database_outage import (
     DatabaseReachability,
     DatabaseRetry,
@@ -35,7 +36,6 @@ from django_leasequeue.worker.connections.statement_timeout import (
 )
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.wakeups.sleeping import Wakeup
 
 # Maximum and minimum seconds between checks for jobs whose lease has expired. The
 # checks are infrequent because each costs a query, and an idle worker should send only
@@ -74,6 +74,9 @@ _KEY_CHECK_SECONDS, _IDLE_KEY_CHECK_SECONDS = 2.0, 30.0
 class JobSource(Protocol):
     """The interface through which the worker loop claims jobs."""
 
+    # Seconds to wait after claim() has returned None.
+    retry_delay: float = 0
+
     def claim(
         self, limit: int, solo: bool = False, free_capacity: int | None = None
     ) -> ClaimResult | None:
@@ -83,7 +86,7 @@ class JobSource(Protocol):
         """Clean up after the last claim."""
 
 
-class Claimer:
+class Claimer(JobSource):
     """Claims jobs from the database for one worker, and recovers from failed claims.
 
     `worker` is the worker's name, which is stored on each claimed job. No jobs are
@@ -95,15 +98,11 @@ class Claimer:
         options: WorkerOptions,
         worker: str,
         supervisor_link: SupervisorLink,
-        wakeup: Wakeup,
         reachability: DatabaseReachability,
     ) -> None:
         self._options, self._worker_name = options, worker
-        self._supervisor_link, self._wakeup, self._database_reachability = (
-            supervisor_link,
-            wakeup,
-            reachability,
-        )
+        self._supervisor_link = supervisor_link
+        self._database_reachability = reachability
         self._queue_selection = options.selection
         self._job_queryset = Job.objects.using(options.database)
         self._database_retry = StallReportingRetry("claim jobs", options.database)
@@ -111,7 +110,7 @@ class Claimer:
         self._unanswered_claim_tracker = UnansweredClaimTracker(
             options.database, self._statement_timeout, supervisor_link
         )
-        self._blocked_job_sweeper = BlockedJobSweeper()
+        self._blocked_job_sweeper = BlockedJobSweeper(self._job_queryset)
         self._claim_memory = db.ClaimMemory()
         self._started_at = clock.now()
         interval = (
@@ -136,7 +135,7 @@ class Claimer:
     def claim(
         self, limit: int, solo: bool = False, free_capacity: int | None = None
     ) -> ClaimResult | None:
-        """Claim up to `limit` jobs. If that isn't possible now, sleep and return None.
+        """Claim up to `limit` jobs. If that isn't possible now, set `retry_delay` and return None.
 
         If `solo` is true, claim only isolated jobs, which need a process of their own;
         otherwise claim only ordinary jobs. `free_capacity` is how many of the jobs
@@ -146,11 +145,11 @@ class Claimer:
         try:
             self._database_reachability.check_connection()
         except Exception as error:
-            self._wakeup.sleep(self._database_retry.record_failure(error))
+            self.retry_delay = self._database_retry.record_failure(error)
             return None
         token = self._register_claim_token()
         if token is None:
-            self._wakeup.sleep(_TOKEN_RESEND_DELAY_SECONDS)
+            self.retry_delay = _TOKEN_RESEND_DELAY_SECONDS
             return None
         now = clock.now()
         try:
@@ -161,11 +160,12 @@ class Claimer:
                 has_missed_pause = self._has_missed_pause(claim, now)
         except Exception as error:
             # Retry after any error: a restarted worker would only hit the same error again.
-            self._wakeup.sleep(self._handle_claim_error(error, now))
+            self.retry_delay = self._handle_claim_error(error, now)
             return None
         if has_missed_pause:
             # The next claim() or close() releases the jobs.
             self._unanswered_claim_tracker.add(token, now)
+            self.retry_delay = 0
             self._next_claim_token = None
             self._unanswered_claim_sent_at = self._connection_lost_at = None
             return None
@@ -182,7 +182,7 @@ class Claimer:
         ):
             self._next_expiry_check_at = now
         if claim.found_jobs_with_concurrency_key:
-            self._blocked_job_sweeper.record_jobs_with_concurrency_key()
+            self._blocked_job_sweeper.run_within(_KEY_CHECK_SECONDS)
         release_in = self._unanswered_claim_tracker.seconds_until_next_release
         if release_in is not None:
             due_in = (
@@ -247,15 +247,13 @@ class Claimer:
                 memory=self._claim_memory,
             )
 
-        self._blocked_job_sweeper.unblock_jobs_if_due(self._job_queryset)
+        self._blocked_job_sweeper.run_if_due()
         result = claim()
         if self._options.drain and not (result.jobs or check_expired):
             # With --drain, an empty claim makes the worker exit. Before that, recover
             # expired and blocked jobs and try once more.
             check_expired = True
-            self._blocked_job_sweeper.unblock_jobs_if_due(
-                self._job_queryset, force=True
-            )
+            self._blocked_job_sweeper.run(thorough=True)
             result = claim()
         if self._expects_rate_limited_jobs(result):
             result = result._replace(expects_rate_limited_jobs=True)
@@ -449,7 +447,7 @@ def _update_moving_average(average: float, new_value: float) -> float:
     )
 
 
-class BlockedJobSweeper:
+class BlockedJobSweeper(Chore):
     """Periodically unblocks jobs that should have been unblocked but were missed.
 
     A job that is blocked by a concurrency limit is normally unblocked by the worker
@@ -460,34 +458,24 @@ class BlockedJobSweeper:
     Less often, it also looks for jobs that are still waiting for a group that has
     finished. Workers of older releases don't unblock such a job if it has a concurrency
     or rate limit.
+
+    The checks are part of a claim, which handles their errors.
     """
 
-    def __init__(self) -> None:
-        self._next_check_at = self._next_group_check_at = clock.now()
+    def __init__(self, jobs: JobQuerySet) -> None:
+        super().__init__(self._unblock_jobs, 0)
+        self._jobs = jobs
+        self._group_check = Chore(jobs.start_left_behind, _IDLE_KEY_CHECK_SECONDS)
         # The last concurrency key checked, or "" to start from the first.
-        self._last_checked_key = ""
+        self._last_key = ""
 
-    def record_jobs_with_concurrency_key(self) -> None:
-        """Switch to frequent checks, because a claim has seen jobs with concurrency keys."""
-        self._next_check_at = min(self._next_check_at, clock.now() + _KEY_CHECK_SECONDS)
-
-    def unblock_jobs_if_due(self, jobs: JobQuerySet, *, force: bool = False) -> None:
-        """Check the next batch of keys if it is time, or all keys now if `force` is true.
-
-        Database errors are propagated.
-        """
-        if not force and clock.now() < self._next_check_at:
-            return
-        if force or clock.now() >= self._next_group_check_at:
-            jobs.start_left_behind()
-            self._next_group_check_at = clock.now() + _IDLE_KEY_CHECK_SECONDS
-        self._last_checked_key, has_keys = jobs.call_forgotten(
-            "" if force else self._last_checked_key
-        )
-        while force and self._last_checked_key:
-            self._last_checked_key, has_keys = jobs.call_forgotten(
-                self._last_checked_key
-            )
-        self._next_check_at = clock.now() + (
-            _KEY_CHECK_SECONDS if has_keys else _IDLE_KEY_CHECK_SECONDS
-        )
+    def _unblock_jobs(self, *, thorough: bool = False) -> None:
+        """Check the next batch of keys, or all keys if `thorough` is true."""
+        if thorough:
+            self._group_check.run_in(0)
+            self._last_key = ""
+        self._group_check.run_if_due()
+        self._last_key, has_keys = self._jobs.call_forgotten(self._last_key)
+        while thorough and self._last_key:
+            self._last_key, has_keys = self._jobs.call_forgotten(self._last_key)
+        self.run_in(_KEY_CHECK_SECONDS if has_keys else _IDLE_KEY_CHECK_SECONDS)

@@ -5,8 +5,7 @@ from math import inf
 
 from django_leasequeue import clock
 from django_leasequeue.models import Job
-from django_leasequeue.worker.connections.database_outage import DatabaseRetry
-from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.reporting.log import logger, plural
 from django_leasequeue.workflows.groups import DependencyCheckState
 
@@ -24,7 +23,7 @@ _CHECK_DURATION_FACTOR = 5
 _MAX_DEPENDENT_CHECK_SECONDS = 0.1
 
 
-class DependencyChecker:
+class DependencyChecker(Chore):
     """Unblocks or cancels the waiting jobs that were left when outcomes were stored.
 
     The worker loop calls it between claims. A check is due immediately if a stored
@@ -32,18 +31,15 @@ class DependencyChecker:
     """
 
     def __init__(self, database: str) -> None:
+        action = "unblock jobs that were waiting for a group"
+        super().__init__(self.unblock_ready_jobs, _CHECK_SECONDS, database, action)
         self._database = database
-        self._statement_timeout = StatementTimeout(database)
-        self._database_retry = DatabaseRetry(
-            "unblock jobs that were waiting for a group", database
-        )
         self._check_state = DependencyCheckState()
         # Finished jobs that no job seemed to wait for. They are checked at `_next_check_at`.
         self._finished_job_ids: list[int] = []
         self._next_check_at = 0.0
         # Whether a check is due as soon as the pause after the last one has ended.
         self._is_check_needed = False
-        self._pause_until = 0.0
         # When to start or resume the periodic scan of all jobs that wait for other jobs.
         self._next_full_scan_at = 0.0
 
@@ -64,15 +60,14 @@ class DependencyChecker:
             self._check_state.backlog.finished_job_ids.update(awaited_ids)
 
     @property
-    def seconds_until_check(self) -> float:
-        """Seconds until the next check is due; zero or negative if it is due now."""
+    def seconds_until_due(self) -> float:
         at = 0.0 if self._is_check_needed else self._next_full_scan_at
         if self.has_newly_finished_jobs:
             at = min(at, self._next_check_at)
-        return max(at, self._pause_until) - clock.now()
+        return max(at - clock.now(), super().seconds_until_due)
 
     def unblock_ready_jobs(self, *, thorough: bool = False, final: bool = False) -> int:
-        """Unblock jobs whose dependencies have finished; return how many. Errors are logged.
+        """Unblock jobs whose dependencies have finished; return how many.
 
         If `thorough` is true, there is no time limit, so a result of 0 means that every
         dependent job was checked. `final` is for the last check before the process exits.
@@ -86,25 +81,19 @@ class DependencyChecker:
             inf if thorough else _MAX_DEPENDENT_CHECK_SECONDS
         )
         is_sweep = state.backlog.is_full_scan_running = began >= self._next_full_scan_at
-        try:
-            with self._statement_timeout:
-                jobs = Job.objects.using(self._database)
-                started = jobs.start_after_groups(state).started
-                if thorough and state.has_dependent_jobs and not started:
-                    started = jobs.start_after_groups().started
-        except Exception as error:
-            self._is_check_needed = True
-            self._pause_until = began + max(
-                _CHECK_SECONDS, self._database_retry.record_failure(error)
-            )
-            return 0
-        self._database_retry.record_success()
+        jobs = Job.objects.using(self._database)
+        started = jobs.start_after_groups(state).started
+        if thorough and state.has_dependent_jobs and not started:
+            started = jobs.start_after_groups().started
         self._schedule_next_check(clock.now() - began, started, is_sweep)
         if started:
             logger.debug(
                 "Unblocked %s whose groups have finished.", plural(started, "job")
             )
         return started
+
+    def _after_error(self) -> None:
+        self._is_check_needed = True
 
     def _schedule_next_check(
         self, duration: float, started: int, is_sweep: bool
@@ -118,7 +107,7 @@ class DependencyChecker:
             backlog.finished_job_ids or (started and backlog.dependent_job_ids)
         )
         self._is_check_needed = is_incomplete or bool(state.last_checked_group)
-        self._pause_until = now + (duration if started or is_incomplete else long_pause)
+        self.run_in(duration if started or is_incomplete else long_pause)
         if backlog.is_full_scan_running:
             self._next_full_scan_at = now + max(_CHECK_SECONDS, long_pause)
         elif is_sweep:

@@ -9,6 +9,7 @@ its statements have no timeout, and pruning calls the project's signal receivers
 
 import random
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from django.db import connections
 from django.db.models import QuerySet
@@ -20,11 +21,10 @@ from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import stack_requests, trends
 from django_leasequeue.monitoring.errors import known_errors
 from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.worker.chores.chore import BackgroundChore
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
-from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.threads import BackgroundThread
 
 
 class MaintenanceLease:
@@ -99,7 +99,7 @@ def delete_unused_rows(database: str) -> None:
     stack_requests.delete_expired_requests(database)
 
 
-class Pruner(BackgroundThread):
+class Pruner(BackgroundChore):
     """A background thread that deletes old jobs, running from `start()` to `close()`.
 
     About once a minute, it checks whether pruning is due and no other worker is doing
@@ -109,34 +109,31 @@ class Pruner(BackgroundThread):
     """
 
     def __init__(self, database: str, worker: str) -> None:
-        super().__init__("leasequeue-pruner")
-        self._database = database
+        super().__init__(
+            self._run_due_maintenance, 0, database, "prune", thread="leasequeue-pruner"
+        )
+        self.timeout = nullcontext()
+        self._schedule_next_check()
         self._maintenance_lease = MaintenanceLease(
             "prune", worker, database, _PRUNE_LEASE_SECONDS
         )
         # Only this duty's due time matters, since the lease above excludes other workers.
         self._full_prune = MaintenanceLease("full prune", worker, database, 0)
         self._finished_job_counter = FinishedJobCounter(database, worker)
-        self._database_retry = DatabaseRetry("prune", database)
         self._next_lease_renewal_at = self._batch_started_at = 0.0
 
-    def run_until_stopped(self) -> None:
-        with share_connections(self._database):
-            self._run_maintenance_periodically()
-
-    def _run_maintenance_periodically(self) -> None:
-        # Wait a random time first, so that workers started together don't all check together.
-        while not self._stop_event.wait(
-            random.uniform(_PRUNE_INTERVAL_SECONDS / 2, _PRUNE_INTERVAL_SECONDS)
-        ):
-            self._run_due_maintenance()
+    def _schedule_next_check(self) -> None:
+        # Wait a random time, so that workers started together don't all check together.
+        self.run_in(random.uniform(0.5, 1) * _PRUNE_INTERVAL_SECONDS)
 
     def _run_due_maintenance(self) -> None:
         # Count finished jobs before pruning deletes them.
         self._finished_job_counter.count_finished_jobs_if_due()
-        with self._database_retry:
+        try:
             self._prune_if_due()
-        connections.close_all()
+        finally:
+            self._schedule_next_check()
+            connections.close_all()
 
     def _prune_if_due(self) -> None:
         if not self._maintenance_lease.acquire():
@@ -203,13 +200,13 @@ class TimedPruner(Pruner):
         super().__init__(database, worker)
         self._wake_loop = wake_loop
 
-    def _run_maintenance_periodically(self) -> None:
+    def _run_periodically(self) -> None:
         try:
-            self._run_due_maintenance()
+            self.run()
         finally:
             self.has_due_work = False
             self._wake_loop()
-        super()._run_maintenance_periodically()
+        super()._run_periodically()
 
 
 # Seconds between two counts of finished jobs, and the duration of the lease for

@@ -6,24 +6,23 @@ from collections import defaultdict
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.outcomes import OUTCOME_NAMES
-from django_leasequeue.worker.connections.database_outage import DatabaseRetry
-from django_leasequeue.worker.connections.shared_connections import share_connections
-from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from django_leasequeue.worker.chores.chore import BackgroundChore
 from django_leasequeue.worker.execution.runs import Run
-from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds between writes of the run statistics. This matches Prometheus' usual scrape interval.
 _STATS_FLUSH_INTERVAL_SECONDS = 15.0
 
 
-class RunCounter(BackgroundThread):
+class RunCounter(BackgroundChore):
     """Counts this process's runs, and stores the counts every 15 seconds and at shutdown."""
 
     def __init__(self, database: str) -> None:
-        super().__init__("leasequeue-counter")
-        self._database = database
-        self._statement_timeout = StatementTimeout(database)
-        self._database_retry = DatabaseRetry("store run counts", database)
+        interval, action = _STATS_FLUSH_INTERVAL_SECONDS, "store run counts"
+        super().__init__(
+            self.flush_stats, interval, database, action, thread="leasequeue-counter"
+        )
+        self.is_needed = lambda: self._stats_by_queue_and_task or self._unsent_report
+        self.run_in(interval)
         self._lock = threading.Lock()
         self._stats_by_queue_and_task: run_counts.StatsByQueueAndTask = defaultdict(
             RunStats
@@ -44,14 +43,10 @@ class RunCounter(BackgroundThread):
                         outcome, job.wait_seconds, job.run_seconds
                     )
 
-    def run_until_stopped(self) -> None:
-        is_last = False
-        with share_connections(self._database):
-            while not is_last:
-                is_last = self._stop_event.wait(_STATS_FLUSH_INTERVAL_SECONDS)
-                if self._stats_by_queue_and_task or self._unsent_report:
-                    with self._database_retry, self._statement_timeout:
-                        self.flush_stats()
+    def _run_periodically(self) -> None:
+        super()._run_periodically()
+        if self.is_needed():
+            self.run()
 
     def flush_stats(self) -> None:
         """Store the counts collected since the last report. On error, the next call retries."""

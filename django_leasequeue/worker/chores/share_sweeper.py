@@ -1,7 +1,6 @@
 """Give turns to the jobs that have a share. Runs in the child's main loop, between claims."""
 
-from collections.abc import Iterator
-from math import inf
+from collections.abc import Callable, Iterator
 from uuid import uuid4
 
 from django.db.models import QuerySet
@@ -11,9 +10,8 @@ from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.models import Job
 from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.tasks import registry
+from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.chores.pruner import MaintenanceLease
-from django_leasequeue.worker.connections.database_outage import DatabaseRetry
-from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.options import WorkerOptions
 
 # Seconds between sweeps. The short pause applies if turns are about to run out.
@@ -32,43 +30,42 @@ _LEASE_SECONDS = 3.0
 _LEASE_CHECK_SECONDS = 1.0
 
 
-class ShareSweeper:
+class ShareSweeper(Chore):
     """Sweeps all queues of the database, unless another process is doing so.
 
     It sends no query until it knows that the worker's queues have shares, from a task's
     options or from a claimed job. An idle process stops once no job with a share is due.
     Those of paused queues count, so that they are in a fair order when the queue resumes.
+
+    `is_busy()` is whether the process runs jobs, and so may not notice new ones.
     """
 
-    def __init__(self, options: WorkerOptions, worker: str) -> None:
+    def __init__(
+        self, options: WorkerOptions, worker: str, is_busy: Callable[[], object]
+    ) -> None:
         database = options.database
+        super().__init__(self._sweep, 0, database, "give turns to shares")
+        self.is_needed, self._is_busy = self._has_work, is_busy
         self._sweeper = Sweeper(QuerySet(Job, using=database))
         # The children of one worker have the same name.
         holder = f"{worker[:200]} {uuid4().hex}"
         self._lease = MaintenanceLease("shares", holder, database, _LEASE_SECONDS)
-        self._statement_timeout = StatementTimeout(database)
-        self._database_retry = DatabaseRetry("give turns to shares", database)
-        self._is_allowed = options.job is None and options.suspects != "only"
+        self._is_allowed = options.suspects != "only"
         self._has_shares = any(
             task.share and options.selection.get_queue_position(task.queue) is not None
             for task in map(registry.get, registry.get_task_names())
         )
         self._may_have_due_jobs = True
         self._has_claimed = False
-        self._next_sweep_at = 0.0
         # When this process last wrote the lease, or None if it doesn't hold it.
         self._leased_at: float | None = None
         # The sweep in progress, and the seconds that it has spent on reading.
         self._steps: Iterator[bool] | None = None
         self._read_seconds = 0.0
 
-    @property
-    def seconds_until_sweep(self) -> float:
-        """Seconds until sweep_if_due() has work to do."""
+    def _has_work(self) -> bool:
         has_work = self._may_have_due_jobs or self._leased_at is not None
-        if not (self._is_allowed and self._has_shares and has_work):
-            return inf
-        return max(self._next_sweep_at - clock.now(), 0)
+        return self._is_allowed and self._has_shares and has_work
 
     def record_claim(self, claim: ClaimResult) -> None:
         """Note whether the claim has seen due jobs, and jobs with a share."""
@@ -77,34 +74,33 @@ class ShareSweeper:
         if claim.seconds_until_due is not None and claim.seconds_until_due <= 0:
             self._may_have_due_jobs = True
 
-    def sweep_if_due(self, *, is_busy: bool) -> None:
-        """Start or continue a sweep. Errors are logged, not raised.
-
-        `is_busy` is whether the process runs jobs, and so may not notice new ones.
-        """
-        self._may_have_due_jobs |= is_busy
-        if self.seconds_until_sweep > 0:
-            return
-        with self._database_retry, self._statement_timeout:
-            if self._steps is None and not self._may_have_due_jobs:
-                self._release_lease()
-            elif self._hold_lease():
-                self._run_steps(self._get_slice_seconds())
-            else:
-                self._steps, self._may_have_due_jobs = None, False
-                self._next_sweep_at = clock.now() + _LEASE_CHECK_SECONDS
-        if delay := self._database_retry.retry_delay:
-            self._steps, self._may_have_due_jobs = None, True
-            self._next_sweep_at = clock.now() + max(delay, _PAUSE_SECONDS)
+    def run_if_due(self) -> None:
+        self._may_have_due_jobs |= bool(self._is_busy())
+        super().run_if_due()
 
     def close(self) -> None:
-        """Let another process take over at once."""
+        """Stop sweeping, and let another process take over at once."""
+        self._is_allowed = False
         if self._leased_at is not None:
-            with self._database_retry, self._statement_timeout:
-                if self._sweeper.has_slow_limits:
-                    # The next process can't tell whether these limits have sped up.
-                    self._run_steps(_MAX_SLICE_SECONDS)
-                self._release_lease()
+            self.run(final=True)
+
+    def _sweep(self, *, final: bool = False) -> None:
+        """Start or continue a sweep, or give up the lease."""
+        if final and self._sweeper.has_slow_limits:
+            # The next process can't tell whether these limits have sped up.
+            self._run_steps(_MAX_SLICE_SECONDS)
+        if final or (self._steps is None and not self._may_have_due_jobs):
+            self._leased_at = None
+            self._lease.release(0)
+        elif self._hold_lease():
+            self._run_steps(self._get_slice_seconds())
+        else:
+            self._steps, self._may_have_due_jobs = None, False
+            self.run_in(_LEASE_CHECK_SECONDS)
+
+    def _after_error(self) -> None:
+        self._steps, self._may_have_due_jobs = None, True
+        self.run_in(max(self.seconds_until_due, _PAUSE_SECONDS))
 
     def _get_slice_seconds(self) -> float:
         if not self._has_claimed:
@@ -136,7 +132,7 @@ class ShareSweeper:
             _SHORT_PAUSE_SECONDS if self._sweeper.is_short_of_turns else _PAUSE_SECONDS
         )
         pause = max(pause, _READ_DURATION_FACTOR * self._read_seconds)
-        self._next_sweep_at = clock.now() + pause
+        self.run_in(pause)
         if pause > _LEASE_CHECK_SECONDS:
             # Keep the other processes from sweeping during the pause.
             self._lease.lease = _LEASE_SECONDS + pause
@@ -150,7 +146,3 @@ class ShareSweeper:
             is_renewed = leased_at is not None and self._lease.renew()
             self._leased_at = now if is_renewed or self._lease.acquire() else None
         return self._leased_at is not None
-
-    def _release_lease(self) -> None:
-        self._leased_at = None
-        self._lease.release(0)

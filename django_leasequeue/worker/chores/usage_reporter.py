@@ -3,30 +3,32 @@
 from collections.abc import Callable
 
 from django_leasequeue.queues.thread_usage import ThreadUsage
-from django_leasequeue.worker.threads import BackgroundThread
+from django_leasequeue.worker.chores.chore import Chore
 
 _SAMPLE_INTERVAL_SECONDS = 1.0
 
 
-class UsageReporter(BackgroundThread):
+class UsageReporter(Chore):
     """Calls `measure()` every second, and passes each changed result to `report()`.
 
     The worker loop can't take these samples. It wakes up when a thread has become free,
-    so it would never see that all threads are busy with short jobs.
+    so it would never see that all threads are busy with short jobs. A sample can't
+    block, so the DeadlineThread takes it.
     """
 
     def __init__(
         self, measure: Callable[[], ThreadUsage], report: Callable[[ThreadUsage], None]
     ) -> None:
-        super().__init__("leasequeue-usage")
+        super().__init__(self._report_if_changed, _SAMPLE_INTERVAL_SECONDS)
         self._measure, self._report = measure, report
         self._reported_usage: ThreadUsage | None = None
 
-    def run_until_stopped(self) -> None:
-        while not self._stop_event.wait(_SAMPLE_INTERVAL_SECONDS):
-            self.report_if_changed()
+    def check(self) -> float:
+        """Take a sample, and return the time of the next one."""
+        self.run()
+        return self._due_at
 
-    def report_if_changed(self) -> None:
+    def _report_if_changed(self) -> None:
         """Measure the usage, and report it unless it equals the last report."""
         usage = self._measure()
         if usage != self._reported_usage:

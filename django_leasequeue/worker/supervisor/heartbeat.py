@@ -14,10 +14,11 @@ from typing import Any, NamedTuple
 import django
 from django.db import Error, connections, models
 
-from django_leasequeue import clock, db
+from django_leasequeue import db
 from django_leasequeue.models import Worker
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.queues.thread_usage import ThreadUsage
+from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.connections.statement_timeout import (
     StatementTimeout,
     remove_statement_timeout,
@@ -57,7 +58,7 @@ class _WorkerProcess(NamedTuple):
         return {**columns, "idle_seconds": self.get_idle_seconds()}
 
 
-class Heartbeat:
+class Heartbeat(Chore):
     """Maintains a Worker row for each running worker and refreshes its `last_seen_at`.
 
     The rows are only for monitoring; no lease depends on them. A multi-process worker
@@ -73,6 +74,8 @@ class Heartbeat:
     """
 
     def __init__(self, options: WorkerOptions) -> None:
+        interval, action = HEARTBEAT_INTERVAL_SECONDS, "record this worker's heartbeat"
+        super().__init__(self.write_rows, interval, options.database, action)
         self._options = options
         self._lock = threading.Lock()
         self._running_workers: dict[str, _WorkerProcess] = {}
@@ -80,8 +83,6 @@ class Heartbeat:
         self._stalled_worker_names: set[str] = set()
         # Stalled workers whose stall hasn't been written to the database yet.
         self._newly_stalled_workers: dict[str, _WorkerProcess] = {}
-        # The `clock.now()` time of the next heartbeat.
-        self.next_heartbeat_at = 0.0
 
     def register(
         self,
@@ -99,7 +100,7 @@ class Heartbeat:
             self._running_workers[name] = _WorkerProcess(
                 pid, tasks, get_usage, get_idle_seconds
             )
-            self.next_heartbeat_at = 0.0
+            self.run_in(0)
 
     def unregister(self, name: str) -> None:
         """Remove a worker. A later heartbeat deletes its row, unless it has stalled."""
@@ -109,7 +110,7 @@ class Heartbeat:
                 and name not in self._stalled_worker_names
             ):
                 self._exited_worker_names.add(name)
-                self.next_heartbeat_at = 0.0
+                self.run_in(0)
             self._stalled_worker_names.discard(name)
 
     def set_stalled(self, name: str, is_stalled: bool) -> None:
@@ -120,18 +121,13 @@ class Heartbeat:
                 self._newly_stalled_workers[name] = self._running_workers[name]
             else:
                 self._stalled_worker_names.discard(name)
-            self.next_heartbeat_at = 0.0
+            self.run_in(0)
 
-    def write_heartbeat_if_due(self) -> None:
-        """Write the Worker rows if a heartbeat is due. Database errors are propagated."""
-        if clock.now() < self.next_heartbeat_at:
-            return
+    def write_rows(self) -> None:
+        """Write the Worker rows. Database errors are propagated."""
         with self._lock:
-            self.next_heartbeat_at = clock.now() + HEARTBEAT_INTERVAL_SECONDS
-            running, exited = (
-                dict(self._running_workers),
-                set(self._exited_worker_names),
-            )
+            running = dict(self._running_workers)
+            exited = set(self._exited_worker_names)
             stalled = {name: running.pop(name) for name in self._stalled_worker_names}
         self._mark_workers_stalled(stalled)
         workers, now = self._get_worker_queryset(), db.DatabaseNow()

@@ -21,6 +21,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.jobs.leases.claimed_job import LeaseTerms
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
+from django_leasequeue.worker.chores.chore import Chore, ChoreList
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.execution.runs import KilledRun
@@ -95,29 +96,36 @@ class LeaseKeeper:
         self._statement_timeout = StatementTimeout(database)
         self._renew_retry = DatabaseRetry("renew leases", database)
         self._release_retry = DatabaseRetry("release jobs", database)
-        self._cancel_poll_retry = DatabaseRetry(
-            "check for cancellation requests", database
-        )
-        self._heartbeat_retry = DatabaseRetry(
-            "record this worker's heartbeat", database
+        self._cancel_poll = Chore(
+            self._poll_cancel_requests,
+            _CANCEL_POLL_INTERVAL_SECONDS,
+            database,
+            "check for cancellation requests",
+            is_needed=leases.get_children_by_token,
         )
         self._stack_relay = StackRelay(database, leases, listener.on_stack_requested)
-        self._stack_retry = DatabaseRetry("handle requests for stacks", database)
+        chores = [self._cancel_poll, heartbeat, self._stack_relay]
+        self._chores = ChoreList(filter(None, chores))
+        for chore in self._chores:
+            # A timeout that is rarely used would take the connection for idle, and reopen it.
+            chore.timeout = self._statement_timeout
         self._wakeup = Wakeup()
         # The `clock.now()` time at which to retry after a failed renewal.
         self._renewal_retry_at = 0.0
-        # The `clock.now()` time of the next poll for cancel requests.
-        self._next_cancel_poll_at = 0.0
-        # The `clock.now()` time at which to retry after the stack relay has failed.
-        self._stack_retry_at = 0.0
-        # Whether the latest poll for cancel requests, or close(), met a database outage.
-        self.has_lost_database = False
+        # Whether close() met a database outage, or None if that is unknown.
+        self._had_outage_at_exit: bool | None = None
         self._awake_since = clock.now()
         # When the thread must end; None until close() is called.
         self._shutdown_deadline: float | None = None
         self._thread = create_essential_thread(
             self._run_until_closed, name="leasequeue-keeper"
         )
+
+    @property
+    def has_lost_database(self) -> bool:
+        """Whether the latest poll for cancel requests, or close(), met a database outage."""
+        at_exit = self._had_outage_at_exit
+        return self._cancel_poll.is_failing if at_exit is None else at_exit
 
     def start(self) -> None:
         self._thread.start()
@@ -175,7 +183,7 @@ class LeaseKeeper:
             and connections[self._database].vendor != "sqlite"
         )
         if is_hung or self._release_retry.is_failing:
-            self.has_lost_database = True
+            self._had_outage_at_exit = True
         return False
 
     def _run_until_closed(self) -> None:
@@ -192,7 +200,7 @@ class LeaseKeeper:
                 if not is_available:
                     connections.close_all()
                     is_available = self._heartbeat.close()
-                self.has_lost_database = not is_available
+                self._had_outage_at_exit = not is_available
         finally:
             connections.close_all()
 
@@ -204,14 +212,10 @@ class LeaseKeeper:
     def _get_sleep_seconds(self) -> float:
         """Return the seconds until the keeper next has work to do."""
         now = clock.now()
-        times = [now + _MAX_SLEEP_SECONDS]
+        times = [now + self._chores.seconds_until_due]
         next_due = self._lease_table.get_next_renewal_time()
         if next_due is not None:
             times.append(next_due)
-        if self._lease_table.get_children_by_token():
-            times.append(self._next_cancel_poll_at)
-        if self._heartbeat is not None:
-            times.append(self._heartbeat.next_heartbeat_at)
         times = [max(time, self._renewal_retry_at) for time in times]
         times += [orphans.next_release_attempt_at for orphans in self._orphaned_jobs]
         if self._shutdown_deadline is not None:
@@ -226,17 +230,7 @@ class LeaseKeeper:
         for orphans in list(self._orphaned_jobs):
             self._try_release_orphaned_jobs(orphans)
         if clock.now() >= self._renewal_retry_at:
-            # Poll for cancel requests and write the heartbeat. Errors here don't delay
-            # lease renewals.
-            self._try_poll_cancel_requests()
-            if (
-                self._heartbeat is not None
-                and self._heartbeat.next_heartbeat_at <= clock.now()
-            ):
-                with self._heartbeat_retry, self._statement_timeout:
-                    self._heartbeat.write_heartbeat_if_due()
-            # This needs no wakeup of its own, since the poll for cancel requests has one.
-            self._try_relay_stacks()
+            self._chores.run_due()
         for orphans in list(self._orphaned_jobs):
             if orphans.are_all_released or orphans.leases_have_expired:
                 self._orphaned_jobs.remove(orphans)
@@ -323,24 +317,11 @@ class LeaseKeeper:
             reasons[reason].add(job_id)
         return reasons
 
-    def _try_poll_cancel_requests(self) -> None:
+    def _poll_cancel_requests(self) -> None:
         children = self._lease_table.get_children_by_token()
-        if not children or clock.now() < self._next_cancel_poll_at:
-            return
-        self._next_cancel_poll_at = clock.now() + _CANCEL_POLL_INTERVAL_SECONDS
         jobs = Job.objects.using(self._database)
-        with self._cancel_poll_retry, self._statement_timeout:
-            for token, ids in jobs.cancel_requested(list(children)).items():
-                self._listener.on_cancel_requested(children[token], token, ids)
-        self.has_lost_database = self._cancel_poll_retry.is_failing
-
-    def _try_relay_stacks(self) -> None:
-        if self._stack_retry_at <= clock.now() and self._stack_relay.has_due_work:
-            with self._stack_retry, self._statement_timeout:
-                self._stack_relay.do_due_work()
-            # Back off, since each failure closes the connection that renews leases, and
-            # an error such as a missing privilege persists.
-            self._stack_retry_at = clock.now() + self._stack_retry.retry_delay
+        for token, ids in jobs.cancel_requested(list(children)).items():
+            self._listener.on_cancel_requested(children[token], token, ids)
 
     def _try_release_orphaned_jobs(self, orphans: OrphanedJobs) -> None:
         """Try to release an exited child's remaining jobs, if an attempt is due."""

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from django_leasequeue import clock, db
 from django_leasequeue.models import StackRequest
+from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
 # Poll only for jobs that were claimed this many seconds ago, so that short jobs cost nothing.
@@ -20,7 +21,7 @@ _POLL_INTERVAL_SECONDS = 0.9
 _MAX_REQUESTS_PER_POLL = 20
 
 
-class StackRelay:
+class StackRelay(Chore):
     """Polls for the stack requests of a worker's jobs, and stores the replies.
 
     `forward(child, token, job_id, request_id)` passes a request on, and must not block.
@@ -32,20 +33,20 @@ class StackRelay:
         leases: LeaseTable,
         forward: Callable[[Any, UUID, int, int], None],
     ) -> None:
+        action = "handle requests for stacks"
+        super().__init__(self._relay, _POLL_INTERVAL_SECONDS, database, action)
+        self.is_needed = lambda: self._replies or self._get_children_to_poll_for()
+        # This needs no wakeup of its own, since the poll for cancel requests has one.
+        self.ends_sleep = False
         self._database, self._lease_table, self._forward = database, leases, forward
         self._replies: deque[tuple[int, dict[str, Any]]] = deque()
-        self._next_poll_at = 0.0
 
     def add_reply(self, request_id: int, reply: dict[str, Any]) -> None:
         """Queue a reply for storing. Any thread may call this."""
         self._replies.append((request_id, reply))
+        self.run_in(0)
 
-    @property
-    def has_due_work(self) -> bool:
-        """Whether do_due_work() would use the database."""
-        return bool(self._replies or self._get_children_to_poll_for())
-
-    def do_due_work(self) -> None:
+    def _relay(self) -> None:
         """Store replies and poll for requests. Database errors are propagated."""
         requests = StackRequest.objects.using(self._database)
         while self._replies:
@@ -53,13 +54,10 @@ class StackRelay:
             request_id, reply = self._replies.popleft()
             requests.filter(pk=request_id).update(reply=reply)
         if children := self._get_children_to_poll_for():
-            self._next_poll_at = clock.now() + _POLL_INTERVAL_SECONDS
             self._forward_new_requests(children)
 
     def _get_children_to_poll_for(self) -> dict[UUID, Any]:
         now = clock.now()
-        if now < self._next_poll_at:
-            return {}
         return self._lease_table.get_children_by_token(now - _MIN_CLAIM_AGE_SECONDS)
 
     def _forward_new_requests(self, children: dict[UUID, Any]) -> None:

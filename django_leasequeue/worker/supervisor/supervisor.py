@@ -28,6 +28,7 @@ from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import StackProblem
 from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
+from django_leasequeue.worker.chores.chore import Chore, ChoreList
 from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.interruption.programs import reap_orphans
 from django_leasequeue.worker.messages import Message, StallReport
@@ -104,11 +105,13 @@ class Supervisor:
         self._lease_keeper = LeaseKeeper(
             options.database, self._lease_table, self, self._heartbeat
         )
-        # The `clock.now()` time of the next check of the children's memory usage.
-        self._next_memory_check_at = inf if options.max_memory is None else clock.now()
-        # When to check the children for stalls next.
-        self._next_stall_check_at = inf if conf.stall_timeout is None else clock.now()
-        self._next_reap_at = clock.now() + _REAP_INTERVAL_SECONDS
+        self._chores = ChoreList([Chore(reap_orphans, _REAP_INTERVAL_SECONDS)])
+        if options.max_memory is not None:
+            check = partial(self._enforce_memory_limit, options.max_memory)
+            self._chores.append(Chore(check, _MEMORY_CHECK_INTERVAL_SECONDS))
+        if (timeout := conf.stall_timeout) is not None:
+            check = partial(self._check_for_stalls, timeout)
+            self._chores.append(Chore(check, get_stall_check_interval(timeout)))
         self._selector = selectors.DefaultSelector()
 
     @property
@@ -150,11 +153,9 @@ class Supervisor:
                     self._check_drain_finished()
                     self.stop.request_if_time_is_up()
                     self._child_pool.stop_idle_isolated_child()
-                    self._enforce_memory_limit()
-                    self._check_for_stalls()
+                    self._chores.run_due()
                     self._forward_stop_request()
                     self._kill_overdue_children()
-                    self._reap_orphans()
             finally:
                 self._shut_down()
         if self.stop.reason == TIME_IS_UP and not self._was_any_child_ready:
@@ -185,11 +186,8 @@ class Supervisor:
             self._exit_deadline,
             self.stop.planned_stop_at,
             self._child_pool.get_next_start_or_kill_time(),
-            self._next_memory_check_at,
-            self._next_stall_check_at,
-            self._next_reap_at,
         )
-        pause = max(due_at - clock.now(), 0)
+        pause = min(max(due_at - clock.now(), 0), self._chores.seconds_until_due)
         events = self._selector.select(pause)
         for key, _ in events:
             if key.data is None:
@@ -234,16 +232,10 @@ class Supervisor:
             return 0
         return int(clock.now() - slot.last_claim_at)
 
-    def _enforce_memory_limit(self) -> None:
+    def _enforce_memory_limit(self, max_mib: int) -> None:
         """Ask each child that uses more than --max-memory to finish its jobs and exit."""
-        max_mib = self._options.max_memory
-        if (
-            max_mib is None
-            or self.stop.is_requested
-            or self._next_memory_check_at > clock.now()
-        ):
+        if self.stop.is_requested:
             return
-        self._next_memory_check_at = clock.now() + _MEMORY_CHECK_INTERVAL_SECONDS
         for slot, child in self._child_pool.get_running_children():
             can_retire = not child.stop_requested and slot.can_retire_another_child(
                 after_timeout=False
@@ -274,16 +266,12 @@ class Supervisor:
                 extra={"worker": child.worker_name, "child_pid": child.pid},
             )
 
-    def _check_for_stalls(self) -> None:
+    def _check_for_stalls(self, timeout: float) -> None:
         """Look for child processes with stuck threads, and start replacements for them.
 
         A stuck child isn't killed right away, because its other threads may still be
         running jobs. A later call kills it once none of them is.
         """
-        timeout = conf.stall_timeout
-        if timeout is None or self._next_stall_check_at > clock.now():
-            return
-        self._next_stall_check_at = clock.now() + get_stall_check_interval(timeout)
         for slot, child in self._child_pool.get_running_children():
             if child.was_killed or child.is_exiting:
                 continue
@@ -374,11 +362,6 @@ class Supervisor:
             self._read_child_messages(slot, child)
             if child.kill_deadline <= clock.now():
                 child.kill()
-
-    def _reap_orphans(self) -> None:
-        if self._next_reap_at <= clock.now():
-            self._next_reap_at = clock.now() + _REAP_INTERVAL_SECONDS
-            reap_orphans()
 
     def _restart_children_after_code_change(self, path: str) -> None:
         """Replace all children after a code change. Running jobs get the shutdown timeout."""

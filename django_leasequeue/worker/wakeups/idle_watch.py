@@ -7,7 +7,7 @@ from django.db.models import F
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Worker
-from django_leasequeue.worker.connections.database_outage import DatabaseRetry
+from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.wakeups.sleeping import (
@@ -59,9 +59,13 @@ class ChangeDetectingSleep(IdleSleep):
         )
         # The number of processes that can take the same jobs, normally including this one.
         self._peer_count = 0
-        self._next_peer_count_at = 0.0
         self._remaining_polls_at_due_times = 0
-        self._peer_count_retry = DatabaseRetry("count idle workers", options.database)
+        self._peer_counter = Chore(
+            self._count_peers,
+            _PEER_COUNT_INTERVAL_SECONDS,
+            options.database,
+            "count idle workers",
+        )
         # A value that changes whenever the database does, as read before the last poll for jobs.
         self._last_change_marker: Hashable | None = None
         self._is_change_detection_reliable = True
@@ -103,7 +107,7 @@ class ChangeDetectingSleep(IdleSleep):
         self._remaining_polls_at_due_times = _POLLS_AT_DUE_TIMES
 
     def sleep(self, seconds: float) -> None:
-        self._count_peers_if_due()
+        self._peer_counter.run_if_due()
         if self._takes_turns:
             if not self._wakeup.sleep(seconds):
                 self._remaining_polls_at_due_times -= 1
@@ -130,11 +134,8 @@ class ChangeDetectingSleep(IdleSleep):
                 self._should_poll_again = self._change_detector.counts_own_statements
                 break
 
-    def _count_peers_if_due(self) -> None:
+    def _count_peers(self) -> None:
         """Count the live processes that serve the same queues and have a free thread."""
-        if clock.now() < self._next_peer_count_at:
-            return
-        self._next_peer_count_at = clock.now() + _PEER_COUNT_INTERVAL_SECONDS
         # Workers of earlier releases report no threads, and are left out. A count that is
         # too low only causes more polls.
         peers = (
@@ -147,9 +148,8 @@ class ChangeDetectingSleep(IdleSleep):
                 busy_async_tasks__lt=F("async_tasks"),
             )
         )
-        self._peer_count = 0
-        with self._peer_count_retry, self._statement_timeout:
-            self._peer_count = peers.count()
+        self._peer_count = 0  # In case the query fails.
+        self._peer_count = peers.count()
 
     @property
     def _found_job_recently(self) -> bool:

@@ -130,7 +130,7 @@ def test_worker_finds_follower_that_was_dispatched_during_the_settle(monkeypatch
             job = dispatch_follower(first)
         assert (claimed.has_waiting_followers, claim()) == (False, [])
         checker.record_finished_jobs([first.pk], [])
-        assert checker.seconds_until_check <= 0
+        assert checker.seconds_until_due <= 0
         assert (checker.unblock_ready_jobs(), ids(claim())) == (1, [job.pk])
     finally:
         remove_statement_timeout("default")

@@ -139,8 +139,7 @@ def test_children_of_one_supervisor_are_recognized():
         for child in range(3):
             heartbeat.register(f"{supervisor}{child}", child, [])
         for _ in range(2):
-            heartbeat.next_heartbeat_at = 0.0
-            heartbeat.write_heartbeat_if_due()
+            heartbeat.write_rows()
     counts = count(*read_live_processes("default"))
     assert (counts["supervisors"], counts["the processes' own work"]) == (2, 6 * OWN)
 

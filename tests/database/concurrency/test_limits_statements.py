@@ -15,7 +15,7 @@ from django_leasequeue.models import Job, Slots, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked
-from django_leasequeue.worker.child import loop
+from django_leasequeue.worker.child import waiting
 from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add, record_effect_atomically
@@ -228,8 +228,8 @@ def test_claim_reports_that_it_gave_up_behind_waiting_jobs():
 def test_worker_expects_outcomes_of_claim_that_took_all_threads(
     monkeypatch, arguments, expected
 ):
-    monkeypatch.setattr(loop, "_MIN_BATCH_WAIT_SECONDS", 600)
-    monkeypatch.setattr(loop, "_MAX_BATCH_WAIT_SECONDS", 600)
+    monkeypatch.setattr(waiting, "_MIN_BATCH_WAIT_SECONDS", 600)
+    monkeypatch.setattr(waiting, "_MAX_BATCH_WAIT_SECONDS", 600)
     dispatch([None] * 4, rate=RATE)
     with mock.patch.object(OutcomeWriter, "expect_outcomes") as expect:
         call_command("runjobs", "--drain", "--in-process", "--threads=2", *arguments)

@@ -170,9 +170,7 @@ def test_expiry_rows_do_not_accumulate():
 def test_worker_does_not_spin_on_expired_jobs(monkeypatch):
     monkeypatch.setattr(expiry, "BATCH_SIZE", 2)
     monkeypatch.setattr(expiry, "_MAX_SWEEP_SECONDS", 0)
-    claimer = Claimer(
-        options(), "w", mock.Mock(), mock.Mock(), DatabaseReachability("default")
-    )
+    claimer = Claimer(options(), "w", mock.Mock(), DatabaseReachability("default"))
     claimer._expiry_check_interval = HOUR
     try:
         claimer.claim(1)

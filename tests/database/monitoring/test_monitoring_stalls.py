@@ -22,7 +22,7 @@ def heartbeat():
     made.set_stalled("old", True)
     made.unregister("old")
     made.register("new", 2, [])
-    made.write_heartbeat_if_due()
+    made.run_if_due()
     return made
 
 
@@ -71,7 +71,7 @@ def test_liveness_probe_fails_only_without_a_live_worker(heartbeat):
     host = Worker.objects.first().host
     assert problem_and_warning_kinds(host=host) == ([], ["stalled"])
     heartbeat.set_stalled("new", True)
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     assert problem_and_warning_kinds(host=host)[0] == ["host"]
 
 

@@ -26,7 +26,6 @@ from django_leasequeue.worker.reporting.drain import (
 )
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from tests.database.worker.child.test_claimer_unanswered import (
-    NoSleepWakeup,
     TokenTracker,
 )
 from tests.support.factories import JobFactory, make_worker
@@ -52,7 +51,7 @@ def paused_aliases():
 
 def make_claimer(link):
     reachability = DatabaseReachability("default")
-    return Claimer(options(), "host:1", link, NoSleepWakeup(), reachability)
+    return Claimer(options(), "host:1", link, reachability)
 
 
 @pytest.fixture
@@ -267,7 +266,7 @@ def test_wait_fails_if_the_pause_ends(sleeps):
 def test_live_worker_of_an_earlier_release_fails_the_command(sleeps):
     heartbeat = Heartbeat(options())
     heartbeat.register("new", 1, [])
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.write_rows()
     make_worker(name="dead", last_seen_at=db.DatabaseNow(-3600))
     sleeps.append(lambda: make_worker(name="old", versions={"protocol": 3}))
     for line in ("pausequeue --all --wait", "pausequeue --all"):

@@ -11,7 +11,6 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.child import claimer as claimer_module
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.connections.database_outage import DatabaseReachability
-from django_leasequeue.worker.wakeups.sleeping import Wakeup
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import capture_statements, read_only_error, row
@@ -41,24 +40,8 @@ def leases():
 
 
 @pytest.fixture
-def fake_wakeup():
-    """Return a Wakeup that records the requested sleep times instead of sleeping."""
-
-    class Awake(Wakeup):
-        slept = ()
-
-        def sleep(self, seconds):
-            self.slept += (seconds,)
-            return True
-
-    return Awake()
-
-
-@pytest.fixture
-def claimer(leases, fake_wakeup):
-    return Claimer(
-        options(), "host:1", leases, fake_wakeup, DatabaseReachability("default")
-    )
+def claimer(leases):
+    return Claimer(options(), "host:1", leases, DatabaseReachability("default"))
 
 
 def test_token_is_announced_before_claim_and_jobs_after(claimer, leases, monkeypatch):
@@ -88,12 +71,12 @@ def test_all_claims_share_one_memory(claimer, monkeypatch):
     assert memories[0] and memories[0] is memories[1]
 
 
-def test_no_claim_without_acknowledged_announcement(claimer, leases, fake_wakeup):
+def test_no_claim_without_acknowledged_announcement(claimer, leases):
     job = JobFactory(queue="default")
     leases.is_responsive = False
     assert claimer.claim(4) is None
     assert row(job)["status"] == Status.PENDING
-    assert fake_wakeup.slept == (1.0,)
+    assert claimer.retry_delay == 1.0
     leases.is_responsive = True
     assert len(claimer.claim(4).jobs) == 1
 
@@ -118,12 +101,11 @@ def test_each_successful_claim_has_its_own_token(claimer, leases):
     assert set(Job.objects.values_list("processing_token", flat=True)) == set(tokens)
 
 
-def test_drain_announces_every_claim(leases, fake_wakeup):
+def test_drain_announces_every_claim(leases):
     claimer = Claimer(
         options(drain=True),
         "host:1",
         leases,
-        fake_wakeup,
         DatabaseReachability("default"),
     )
     for _ in range(3):
@@ -133,15 +115,13 @@ def test_drain_announces_every_claim(leases, fake_wakeup):
 
 @pytest.mark.parametrize(("lease", "every"), [(300, 5), (120, 2), (6, 1)])
 def test_expired_leases_are_checked_periodically(
-    leases, fake_wakeup, settings, monkeypatch, lease, every
+    leases, settings, monkeypatch, lease, every
 ):
     """An ordinary poll is one query. The first also checks for stuck jobs and slots."""
     settings.LEASEQUEUE = {"LEASE": lease, "SAFETY_BUFFER": 1}
     now = clock.now()
     monkeypatch.setattr("django_leasequeue.worker.child.claimer.clock.now", lambda: now)
-    claimer = Claimer(
-        options(), "host:1", leases, fake_wakeup, DatabaseReachability("default")
-    )
+    claimer = Claimer(options(), "host:1", leases, DatabaseReachability("default"))
     sent = []
     for step in (0, 0.1, every - 0.2, 0.2):
         now += step
@@ -151,13 +131,12 @@ def test_expired_leases_are_checked_periodically(
     assert sent == [5, 1, 1, 2]
 
 
-def test_drain_checks_expired_leases_before_finding_nothing(leases, fake_wakeup):
+def test_drain_checks_expired_leases_before_finding_nothing(leases):
     """The check is skipped as long as there are other jobs to run."""
     claimer = Claimer(
         options(drain=True),
         "host:1",
         leases,
-        fake_wakeup,
         DatabaseReachability("default"),
     )
     claimer._next_expiry_check_at = inf  # no periodic check is due
@@ -173,7 +152,7 @@ def test_drain_checks_expired_leases_before_finding_nothing(leases, fake_wakeup)
 
 @pytest.mark.django_db(transaction=True)
 def test_jobs_of_claim_with_lost_response_are_not_orphaned(
-    claimer, leases, fake_wakeup, monkeypatch
+    claimer, leases, monkeypatch
 ):
     job = JobFactory(queue="default")
     real, lost = JOB_QUERYSET_CLASS.claim, [True]
@@ -188,7 +167,7 @@ def test_jobs_of_claim_with_lost_response_are_not_orphaned(
     monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim", claim)
     assert claimer.claim(4) is None
     assert row(job)["status"] == Status.RUNNING
-    assert len(fake_wakeup.slept) == 1
+    assert claimer.retry_delay > 0
     [claimed] = claimer.claim(4).jobs
     assert claimed.id == job.id
     assert row(job)["processing_token"] == claimed.token
@@ -219,15 +198,17 @@ def test_outage_uses_single_token(claimer, leases, monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_claims_back_off_on_read_only_server(claimer, fake_wakeup, caplog):
+def test_claims_back_off_on_read_only_server(claimer, caplog):
     """The SELECT for a lost claim's jobs succeeds there, but doesn't end the outage."""
     JobFactory(queue="default")
+    delays = []
     changes = failing_statements(read_only_error, times=100, match="UPDATE")
     with caplog.at_level("WARNING", "django_leasequeue"), changes as refused:
         while len(refused) < 20:
-            claimer.claim(4)
+            if claimer.claim(4) is None:
+                delays.append(claimer.retry_delay)
     # The backoff levels off at a random 2.5 to 5 seconds.
-    assert all(2.5 <= pause <= 5 for pause in fake_wakeup.slept[-10:])
+    assert all(2.5 <= pause <= 5 for pause in delays[-10:])
     assert len(caplog.records) == 1
 
 

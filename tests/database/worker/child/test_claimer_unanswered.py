@@ -12,7 +12,6 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.connections import statement_timeout
 from django_leasequeue.worker.connections.database_outage import DatabaseReachability
-from django_leasequeue.worker.wakeups.sleeping import Wakeup
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
@@ -43,13 +42,6 @@ class TokenTracker:
             self.tokens.discard(token)
 
 
-class NoSleepWakeup(Wakeup):
-    """A Wakeup that never sleeps."""
-
-    def sleep(self, seconds):
-        return True
-
-
 @pytest.fixture(autouse=True)
 def skip_on_sqlite():
     if connection.vendor == "sqlite":
@@ -63,9 +55,7 @@ def leases():
 
 @pytest.fixture
 def claimer(leases):
-    return Claimer(
-        options(), "host:1", leases, NoSleepWakeup(), DatabaseReachability("default")
-    )
+    return Claimer(options(), "host:1", leases, DatabaseReachability("default"))
 
 
 @pytest.fixture
@@ -153,9 +143,7 @@ def test_no_extra_query_without_lost_claim(claimer):
 def test_connection_breaks_while_claim_waits_for_lock(leases):
     """PostgreSQL doesn't notice the disconnect, and commits once it gets the lock."""
     job = JobFactory(queue="default")
-    claimer = Claimer(
-        options(), "host:1", leases, NoSleepWakeup(), DatabaseReachability("default")
-    )
+    claimer = Claimer(options(), "host:1", leases, DatabaseReachability("default"))
     worker_connections = []
 
     def claim():

@@ -5,7 +5,7 @@ from django.core.management import call_command
 
 from django_leasequeue import Group, chain
 from django_leasequeue.models import Job
-from django_leasequeue.worker.child import claimer, loop
+from django_leasequeue.worker.child import claimer, loop, waiting
 from django_leasequeue.worker.chores import dependency_checker
 from django_leasequeue.worker.wakeups import idle
 from tests.support.helpers import DEADLINE
@@ -31,8 +31,8 @@ def no_timers(monkeypatch):
 
     monkeypatch.setattr(loop, "create_idle_sleep", create_idle_sleep)
     for module, name in [
-        (loop, "_POLL_AFTER_CLAIM_SECONDS"),
-        (loop, "_HELD_JOB_CHECK_INTERVAL_SECONDS"),
+        (waiting, "_POLL_AFTER_CLAIM_SECONDS"),
+        (waiting, "HELD_JOB_CHECK_INTERVAL_SECONDS"),
         (dependency_checker, "_CHECK_SECONDS"),
         (dependency_checker, "_FULL_SCAN_INTERVAL_SECONDS"),
     ]:

@@ -9,7 +9,7 @@ from django_leasequeue import Rate, db
 from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.models import Duty, Job
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.chores import share_sweeper
+from django_leasequeue.worker.chores import chore, share_sweeper
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
     capture_statements,
@@ -29,6 +29,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def clock(monkeypatch):
     clock = SimpleNamespace(time=0.0, now=lambda: clock.time)
     monkeypatch.setattr(share_sweeper, "clock", clock)
+    monkeypatch.setattr(chore, "clock", clock)
     monkeypatch.setattr(share_sweeper, "_MIN_WAIT_SECONDS", 0)
     monkeypatch.setattr(share_sweeper, "_LEASE_SECONDS", 3600)
     monkeypatch.setattr(registry, "_tasks_by_name", {add.options.name: add.options})
@@ -38,21 +39,23 @@ def clock(monkeypatch):
 def declared(): ...
 
 
-def create_sweeper(task_queue="default"):
+def create_sweeper(task_queue="default", is_busy=False):
     with temporary_task(declared, share="key", queue=task_queue):
-        return share_sweeper.ShareSweeper(options(queues="default"), "worker")
+        return share_sweeper.ShareSweeper(
+            options(queues="default"), "worker", lambda: is_busy
+        )
 
 
 def test_worker_sends_nothing_until_its_queues_have_shares():
-    sweeper = create_sweeper(task_queue="other")
+    sweeper = create_sweeper(task_queue="other", is_busy=True)
     flood("-"), flood("a", 2), flood("b")
     sweeper.record_claim(ClaimResult(claim(1), 0))
     with capture_statements() as statements:
-        sweeper.sweep_if_due(is_busy=True)
-        sweeper.close()
+        sweeper.run_if_due()
+        create_sweeper(task_queue="other").close()
     assert not statements
     sweeper.record_claim(ClaimResult(claim(1), 0))
-    sweeper.sweep_if_due(is_busy=True)
+    sweeper.run_if_due()
     assert count_turns() == 2
 
 
@@ -60,24 +63,25 @@ def test_idle_worker_stops_sweeping(clock):
     sweeper = create_sweeper()
     flood("a", delay=3600)
     for _ in range(2):
-        sweeper.sweep_if_due(is_busy=False)
+        sweeper.run_if_due()
         clock.time += 1
-    assert (sweeper.seconds_until_sweep, Duty.objects.get().holder) == (inf, "")
+    assert (sweeper.seconds_until_due, Duty.objects.get().holder) == (inf, "")
 
 
 @pytest.mark.parametrize("end", ["exit", "death"])
 def test_one_process_sweeps_until_it_ends(clock, end):
-    first, second = create_sweeper(), create_sweeper()
-    first.sweep_if_due(is_busy=True)
+    first, second = create_sweeper(is_busy=True), create_sweeper(is_busy=True)
+    first.run_if_due()
     flood("a"), flood("b")
-    second.sweep_if_due(is_busy=True)
+    second.run_if_due()
     assert count_turns() == 0
     if end == "exit":
         first.close()
+        assert first.seconds_until_due == inf
     else:
         Duty.objects.update(held_until=db.DatabaseNow(-1))
     clock.time += 1
-    second.sweep_if_due(is_busy=True)
+    second.run_if_due()
     assert count_turns() == 2
 
 
@@ -85,17 +89,17 @@ def test_failed_sweep_is_repeated(clock):
     sweeper = create_sweeper()
     flood("a"), flood("b")
     with failing_statements(deadlock_error(), match="CASE id WHEN"):
-        sweeper.sweep_if_due(is_busy=False)
+        sweeper.run_if_due()
     assert count_turns() == 0
     clock.time += 1
-    sweeper.sweep_if_due(is_busy=False)
+    sweeper.run_if_due()
     assert count_turns() == 2
 
 
 def run_short_lived_worker(threads):
     """Claim once, like a timed worker whose first jobs take all its time; return their keys."""
     sweeper = create_sweeper()
-    sweeper.sweep_if_due(is_busy=False)
+    sweeper.run_if_due()
     jobs = claim(threads)
     sweeper.close()
     for job in jobs:

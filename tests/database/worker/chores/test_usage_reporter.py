@@ -78,16 +78,15 @@ def test_one_statement_stores_each_workers_usage(django_assert_num_queries):
     beat = heartbeat.Heartbeat(options())
     for name in usages:
         beat.register(name, 1, [], lambda name=name: usages[name])
-    beat.write_heartbeat_if_due()
+    beat.write_rows()
     assert stored_usages() == [*usages.values()]
     for changes in (
         {"a": ThreadUsage(4, 3, 9, 0), "b": ThreadUsage(4, 0, 9, 2), "c": None},
         dict.fromkeys("abd"),
     ):
         usages.update(changes)
-        beat.next_heartbeat_at = 0
         with django_assert_num_queries(1):
-            beat.write_heartbeat_if_due()
+            beat.write_rows()
         assert stored_usages() == [*usages.values()]
 
 

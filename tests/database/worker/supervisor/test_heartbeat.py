@@ -19,6 +19,7 @@ from django_leasequeue.worker.supervisor.heartbeat import (
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
 from tests.support.helpers import eventually, in_thread, worker_environment
+from tests.support.job_rows import capture_statements
 from tests.support.workers import options
 
 
@@ -39,7 +40,7 @@ def heartbeat_for(*names):
 def test_worker_row_describes_worker():
     heartbeat = Heartbeat(options(queues="mail,*", exclude="slow,bulk"))
     heartbeat.register("host:1:a", 77, ["tests.tasks.add"])
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     worker = Worker.objects.get()
     assert (worker.name, worker.host) == ("host:1:a", socket.gethostname())
     assert worker.pid == 77
@@ -49,41 +50,43 @@ def test_worker_row_describes_worker():
     assert worker.started_at == worker.last_seen_at
 
 
-def test_heartbeat_writes_at_most_once_per_interval(time, django_assert_num_queries):
+def test_heartbeat_writes_at_most_once_per_interval(time):
     heartbeat = heartbeat_for("a")
-    heartbeat.write_heartbeat_if_due()
-    with django_assert_num_queries(0):
-        heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
+    with capture_statements() as sent:
+        heartbeat.run_if_due()
+    assert len(sent) == 0
     time[0] += HEARTBEAT_INTERVAL_SECONDS
-    with django_assert_num_queries(1):
-        heartbeat.write_heartbeat_if_due()
+    with capture_statements() as sent:
+        heartbeat.run_if_due()
+    assert len(sent) == 1
     worker = Worker.objects.get()
     assert worker.last_seen_at >= worker.started_at
 
 
 def test_deleted_worker_row_is_recreated(time):
     heartbeat = heartbeat_for("a")
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     Worker.objects.all().delete()
     time[0] += HEARTBEAT_INTERVAL_SECONDS
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     assert Worker.objects.get().name == "a"
 
 
 def test_rows_of_vanished_workers_are_deleted_after_one_day():
     for name, seconds in (("old", 90_000), ("lately", 80_000)):
-        heartbeat_for(name).write_heartbeat_if_due()
+        heartbeat_for(name).run_if_due()
         old = Worker.objects.filter(name=name)
         old.update(last_seen_at=DatabaseNow(-seconds))
-    heartbeat_for("new").write_heartbeat_if_due()
+    heartbeat_for("new").run_if_due()
     assert set(Worker.objects.values_list("name", flat=True)) == {"lately", "new"}
 
 
 def test_row_is_deleted_when_worker_leaves():
     heartbeat = heartbeat_for("a", "b")
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     heartbeat.unregister("a")
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     assert Worker.objects.get().name == "b"
     heartbeat.close()
     assert not Worker.objects.exists()
@@ -91,20 +94,20 @@ def test_row_is_deleted_when_worker_leaves():
 
 def test_last_row_stays_until_its_process_is_replaced():
     heartbeat = heartbeat_for("a")
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     heartbeat.unregister("a")
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     assert Worker.objects.live().exists()
     heartbeat.register("b", 2, [])
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     assert Worker.objects.get().name == "b"
 
 
 def test_new_worker_gets_row_immediately(time):
     heartbeat = heartbeat_for("a")
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     heartbeat.register("b", 2, [])
-    heartbeat.write_heartbeat_if_due()
+    heartbeat.run_if_due()
     assert set(Worker.objects.values_list("name", flat=True)) == {"a", "b"}
 
 

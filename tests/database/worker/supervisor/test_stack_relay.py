@@ -15,6 +15,7 @@ from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 from django_leasequeue.worker.supervisor.stack_relay import StackRelay
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests.support.factories import JobFactory
+from tests.support.job_rows import capture_statements
 
 
 @pytest.fixture
@@ -46,17 +47,16 @@ def deny(verb, attempts=None):
     return wrapper
 
 
-def test_only_a_long_job_costs_a_statement_each_second(
-    worker, django_assert_num_queries
-):
+def test_only_a_long_job_costs_a_statement_each_second(worker):
     for seconds, statements in ((0, 0), (1.9, 0), (0.2, 1), (0.5, 0), (0.5, 1)):
         worker.now += seconds
-        assert worker.relay.has_due_work == bool(statements)
-        with django_assert_num_queries(statements):
-            worker.relay.do_due_work()
+        assert (worker.relay.seconds_until_due == 0) == bool(statements)
+        with capture_statements() as sent:
+            worker.relay.run_if_due()
+        assert len(sent) == statements
     worker.leases.remove_child("child")
     worker.now += 1000
-    assert not worker.relay.has_due_work
+    assert not worker.relay.is_needed()
 
 
 def test_request_for_an_own_run_is_forwarded_once(worker):
@@ -65,11 +65,11 @@ def test_request_for_an_own_run_is_forwarded_once(worker):
     own = request_stack(job.pk, "default", 1)
     for _ in range(2):
         worker.now += 2
-        relay.do_due_work()
+        relay.run_if_due()
     assert worker.forwarded == [("child", job.processing_token, job.pk, own)]
     relay.add_reply(own, {"problem": "run_ended"})
-    assert relay.has_due_work
-    relay.do_due_work()
+    assert relay.seconds_until_due == 0
+    relay.run_if_due()
     received = StackRequest.objects.exclude(received_at=None)
     assert list(received.values_list("pk", "reply")) == [
         (own, {"problem": "run_ended"})
@@ -80,7 +80,7 @@ def test_request_is_not_forwarded_until_it_is_marked_as_received(worker):
     request_stack(worker.job.pk, "default", 1)
     worker.now += 2
     with connection.execute_wrapper(deny("UPDATE")), pytest.raises(ProgrammingError):
-        worker.relay.do_due_work()
+        worker.relay._relay()
     assert worker.forwarded == []
 
 
@@ -91,6 +91,8 @@ def test_keeper_without_privileges_backs_off_and_recovers(worker, caplog):
     request_stack(worker.job.pk, "default", 1)
     # The test's thread must keep the usual settings of its connection.
     keeper._statement_timeout = contextlib.nullcontext()
+    for chore in keeper._chores:
+        chore.timeout = keeper._statement_timeout
     with connection.execute_wrapper(deny("SELECT", attempts)):
         for _ in range(40):
             worker.now += 1

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_leasequeue.worker.chores import dependency_checker
+from django_leasequeue.worker.chores import chore, dependency_checker
 from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
 from django_leasequeue.workflows.followers import DependencyCheckBacklog
 from django_leasequeue.workflows.groups import DependencyCheckResult
@@ -22,6 +22,7 @@ class ManualClock:
 def clock(monkeypatch):
     clock = ManualClock()
     monkeypatch.setattr(dependency_checker, "clock", clock)
+    monkeypatch.setattr(chore, "clock", clock)
     return clock
 
 
@@ -60,29 +61,29 @@ def checker(clock, monkeypatch):
 
 
 def test_checks_at_startup_and_then_periodically(checker, clock):
-    assert checker.seconds_until_check <= 0
-    assert checker.unblock_ready_jobs() == 0
-    assert 8 <= checker.seconds_until_check <= 10
+    assert checker.seconds_until_due <= 0
+    assert checker.run() == 0
+    assert 8 <= checker.seconds_until_due <= 10
 
 
 def test_jobs_without_followers_trigger_at_most_one_check_per_second(checker, clock):
-    checker.unblock_ready_jobs()
+    checker.run()
     checker.record_finished_jobs([1], [])
-    assert 0 < checker.seconds_until_check <= 1
+    assert 0 < checker.seconds_until_due <= 1
     clock.time += 1
-    assert checker.seconds_until_check <= 0
-    checker.unblock_ready_jobs()
-    assert checker.seconds_until_check > 1
+    assert checker.seconds_until_due <= 0
+    checker.run()
+    assert checker.seconds_until_due > 1
     assert checker.checked_ids == [set(), {1}]
 
 
 def test_awaited_job_is_checked_immediately_and_before_other_jobs(checker, clock):
-    checker.unblock_ready_jobs()
+    checker.run()
     checker.record_finished_jobs([1, 2], [2])
-    assert checker.seconds_until_check <= 0
-    checker.unblock_ready_jobs()
-    assert 0 < checker.seconds_until_check <= 1
-    checker.unblock_ready_jobs(final=True)
+    assert checker.seconds_until_due <= 0
+    checker.run()
+    assert 0 < checker.seconds_until_due <= 1
+    checker.run(final=True)
     assert checker.checked_ids == [set(), {2}, {1, 2}]
 
 
@@ -90,9 +91,9 @@ def test_awaited_job_is_checked_immediately_and_before_other_jobs(checker, clock
 def test_pause_between_checks_depends_on_their_duration(checker, started, pause):
     checker.found = [DependencyCheckResult(started, has_waiting_jobs=True)]
     checker.seconds_per_check = 0.01
-    checker.unblock_ready_jobs()
+    checker.run()
     checker.record_finished_jobs([1], [1])
-    assert checker.seconds_until_check == pytest.approx(pause)
+    assert checker.seconds_until_due == pytest.approx(pause)
 
 
 def test_failed_check_is_retried(checker, clock):
@@ -100,8 +101,8 @@ def test_failed_check_is_retried(checker, clock):
         ZeroDivisionError(),
         DependencyCheckResult(3, has_waiting_jobs=False),
     ]
-    assert checker.unblock_ready_jobs() == 0
+    assert checker.run() is None
     assert checker.has_newly_finished_jobs
-    assert 0 < checker.seconds_until_check <= 6
-    assert checker.unblock_ready_jobs() == 3
+    assert 0 < checker.seconds_until_due <= 6
+    assert checker.run() == 3
     assert not checker.has_newly_finished_jobs

@@ -3,7 +3,7 @@
 import pytest
 
 from django_leasequeue.jobs.leases.claim import ClaimResult
-from django_leasequeue.worker.child.loop import JobIsolationPolicy
+from django_leasequeue.worker.child.isolation import JobIsolationPolicy
 
 EMPTY_CLAIM = ClaimResult([], None)
 SOLO_DUE = ClaimResult([], None, has_due_isolated_jobs=True)
