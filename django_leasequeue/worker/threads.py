@@ -32,10 +32,17 @@ def without_tracing() -> Iterator[None]:
         yield
 
 
-def call_without_tracing(target: Callable[..., None], *args: Any) -> None:
-    """Call `target` without tracing its queries. The worker's own threads start here."""
+def _call_without_tracing(target: Callable[..., None], *args: Any) -> None:
     with without_tracing():
         target(*args)
+
+
+def create_thread(
+    target: Callable[..., None], *args: Any, name: str
+) -> threading.Thread:
+    """Return an unstarted daemon thread that calls `target` as the worker's own code."""
+    run = partial(_call_without_tracing, target, *args)
+    return threading.Thread(target=run, name=name, daemon=True)
 
 
 class BackgroundThread:
@@ -46,12 +53,7 @@ class BackgroundThread:
 
     def __init__(self, name: str) -> None:
         self._stop_event = threading.Event()
-        self._thread = threading.Thread(
-            target=call_without_tracing,
-            args=(self.run_until_stopped,),
-            name=name,
-            daemon=True,
-        )
+        self._thread = create_thread(self.run_until_stopped, name=name)
 
     def run_until_stopped(self) -> None:
         """Run until `_stop_event` is set, then close the thread's database connections."""
@@ -102,7 +104,7 @@ def create_essential_thread(
         target=partial(_call_and_report_error, handlers)
         if handlers
         else call_and_exit_on_error,
-        args=(call_without_tracing, target, *args),
+        args=(_call_without_tracing, target, *args),
         name=name,
         daemon=True,
     )

@@ -37,7 +37,7 @@ from django_leasequeue.worker.connections.cancel_requests import (
 )
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.threads import call_without_tracing
+from django_leasequeue.worker.threads import create_thread
 
 # Delay before JobTimeout is raised in the task, which lets a short statement, commit or
 # fetch finish.
@@ -179,11 +179,11 @@ class StatementCanceller:
         if targets:
             self.is_interrupt_delayed = interrupt is not None
             try:
-                threading.Thread(
-                    target=call_without_tracing,
-                    args=(self._send_cancel_requests, targets, interrupt),
+                create_thread(
+                    self._send_cancel_requests,
+                    targets,
+                    interrupt,
                     name="leasequeue-cancel",
-                    daemon=True,
                 ).start()
                 return
             except RuntimeError:  # The system is out of threads.

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 
 from django_leasequeue.worker.connections.statement_cancel import StatementCanceller
 from django_leasequeue.worker.interruption.interrupts import BlockInterrupter
-from django_leasequeue.worker.threads import call_without_tracing
+from django_leasequeue.worker.threads import create_thread
 
 # Seconds between two checks of a block that has been interrupted.
 _POLL_INTERVAL_SECONDS = 0.05
@@ -55,12 +55,7 @@ class InterruptibleBlock(BlockInterrupter):
             return False
         self._unsent_errors.append(error)
         if self._delivery_thread_lock.acquire(blocking=False):
-            threading.Thread(
-                target=call_without_tracing,
-                args=(self._deliver_errors,),
-                name="leasequeue-interrupt",
-                daemon=True,
-            ).start()
+            create_thread(self._deliver_errors, name="leasequeue-interrupt").start()
         return True
 
     def _deliver_errors(self) -> None:

@@ -24,7 +24,7 @@ from django_leasequeue.worker.connections.proxies import (
 )
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.threads import call_without_tracing
+from django_leasequeue.worker.threads import create_thread
 from django_leasequeue.worker.wakeups.idle_watch import ChangeDetectingSleep
 from django_leasequeue.worker.wakeups.peers import PeerRanking, get_peer_group
 from django_leasequeue.worker.wakeups.sleeping import (
@@ -128,11 +128,8 @@ class NotificationSleep(IdleSleep):
         self._subscription_changed_at = 0.0
         self._extra_poll_times: list[float] = []
         # The first sleep() starts the thread, since a busy worker needs no notifications.
-        self._listener_thread = threading.Thread(
-            target=call_without_tracing,
-            args=(self._run_listener_thread,),
-            name="leasequeue-listener",
-            daemon=True,
+        self._listener_thread = create_thread(
+            self._run_listener_thread, name="leasequeue-listener"
         )
 
     # Methods called in the loop's thread (the IdleSleep interface).

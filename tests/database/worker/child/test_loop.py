@@ -1,5 +1,7 @@
 """Tests for when the worker loop polls and checks followers, with its timers turned off."""
 
+from functools import partial
+
 import pytest
 from django.core.management import call_command
 
@@ -7,11 +9,12 @@ from django_leasequeue import Group, chain
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child import claimer, loop, waiting
 from django_leasequeue.worker.chores import dependency_checker
+from django_leasequeue.worker.chores.chore import BackgroundChore, Chore
 from django_leasequeue.worker.wakeups import idle
 from tests.support.helpers import DEADLINE
 from tests.support.job_rows import row, temporary_task
 from tests.support.workflows import dispatch, spec
-from tests.tasks import fail
+from tests.tasks import add, fail
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -79,3 +82,20 @@ def test_chain_needs_no_check_and_no_empty_poll(monkeypatch):
     # There is one check at the start, and one at the end.
     assert unblocked == [0, 0]
     assert [len(claim.jobs) for claim in claims] == [1] * 5
+
+
+@pytest.mark.parametrize("kind", [Chore, partial(BackgroundChore, thread="test-chore")])
+def test_listed_chore_is_repeated_in_an_idle_worker_despite_an_error(monkeypatch, kind):
+    steps = iter([lambda: 1 / 0, lambda: None, lambda: add.dispatch(1, 2)])
+    list_chores = loop.WorkerLoop._list_chores
+
+    def list_with_chore(self):
+        def take_step():
+            if next(steps, bool)():
+                self._wakeup.wake()
+
+        return [*list_chores(self), kind(take_step, 0.01, "default", "take a step")]
+
+    monkeypatch.setattr(loop.WorkerLoop, "_list_chores", list_with_chore)
+    run_worker(1)
+    assert Job.objects.get().status == "succeeded"
