@@ -30,9 +30,6 @@ OPTIMIZATIONS = {
     "prepared statements": Optimization(
         "postgres", "real jobs", "db.enable_prepared_statements", prefetch=False
     ),
-    "JSON_TABLE": Optimization(
-        "mysql", "dispatch many", "db.queries.inserts._should_use_json_table"
-    ),
     "JSON encoder": Optimization(
         "sqlite", "dispatch many", "tasks.values.serialization.try_dump_flat"
     ),

@@ -22,7 +22,6 @@ from django.db.models.signals import post_init, pre_init
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.timestamps import parse_db_datetime
-from django_leasequeue.db.transactions import is_read_committed
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.private_api.querysets import build_instances, compile_select
 
@@ -30,11 +29,6 @@ from django_leasequeue.private_api.querysets import build_instances, compile_sel
 # has no limit, because its driver interpolates them. SQLite's limit is read from the
 # connection.
 _MAX_PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
-# Minimum number of rows for which MySQL's JSON_TABLE is faster than VALUES.
-_MIN_JSON_TABLE_ROWS = 100
-# Maximum length of a string that is inserted through JSON_TABLE. Longer strings could
-# exceed the packet size (they are escaped twice) or the server's sort buffer.
-_MAX_JSON_TABLE_LENGTH = 1000
 # For each Python type, the field class that stores its values without conversion.
 _FIELDS_NEEDING_NO_CONVERSION_BY_TYPE = {
     str: models.CharField,
@@ -226,14 +220,12 @@ def _build_insert_statements(
     A value that is the same in all rows appears only once, as a literal if possible.
     The other values are sent to PostgreSQL as arrays and to SQLite as one JSON string,
     which these databases unpack faster than they parse a VALUES list. MySQL and MariaDB
-    get a VALUES list, unless _should_use_json_table() is true.
+    get a VALUES list.
     """
     varying = [
         column for column in columns if not column.is_same_in_all_rows
     ] or columns[:1]
     build_table = _VALUES_TABLE_BUILDERS.get(connection.vendor)
-    if build_table is None and _should_use_json_table(connection, varying):
-        build_table = _build_mysql_json_table
     if build_table is None or any(column.has_expressions for column in varying):
         yield from _build_insert_values_statements(connection, template, columns)
         return
@@ -280,53 +272,6 @@ def _build_json_each_table(
     )
     names = [f"JSON_EXTRACT(value, '$[{number}]')" for number in range(len(columns))]
     return "JSON_EACH(%s)", names, [json.dumps(list(value_rows))]
-
-
-def _should_use_json_table(
-    connection: BaseDatabaseWrapper, columns: list[_InsertColumn]
-) -> bool:
-    """Return whether to insert these columns through MySQL's JSON_TABLE instead of VALUES.
-
-    MySQL parses a VALUES list slowly, so JSON_TABLE is faster for many short JSON
-    strings. It needs INSERT ... SELECT, which has two drawbacks:
-
-    - It leaves gaps between ids.
-    - It blocks all other inserts, unless innodb_autoinc_lock_mode is 2. That is the
-      default on MySQL, but not on MariaDB.
-    """
-    if (
-        connection.display_name == "MariaDB"
-        or len(columns[0].values) < _MIN_JSON_TABLE_ROWS
-    ):
-        return False
-    if not is_read_committed(connection):
-        # INSERT ... SELECT is only safe for replication at READ COMMITTED. At other
-        # levels, a replica may run the statement again instead of copying its rows, and
-        # could then give the jobs different ids.
-        return False
-    for column in columns:
-        if (
-            not column.is_encoded
-            or max(map(len, column.values)) > _MAX_JSON_TABLE_LENGTH
-        ):
-            return False
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT @@innodb_autoinc_lock_mode")
-        return cursor.fetchone()[0] == 2
-
-
-def _build_mysql_json_table(
-    connection: BaseDatabaseWrapper, columns: list[_InsertColumn]
-) -> tuple[str, list[str], list[Any]]:
-    """Return a MySQL JSON_TABLE() of the values to insert: (SQL, columns, parameters)."""
-    value_rows = zip(*(column.values for column in columns), strict=True)
-    names = [f"c{number}" for number in range(len(columns))]
-    declared = ", ".join(
-        f"{name} VARCHAR({_MAX_JSON_TABLE_LENGTH}) CHARACTER SET ascii PATH '$[{number}]'"
-        for number, name in enumerate(names)
-    )
-    table = f"JSON_TABLE(%s, '$[*]' COLUMNS(place FOR ORDINALITY, {declared})) AS given"
-    return f"{table} ORDER BY place", names, [json.dumps(list(value_rows))]
 
 
 # For each vendor, the function that builds a table of values for INSERT ... SELECT. It

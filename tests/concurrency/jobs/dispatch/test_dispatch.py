@@ -32,8 +32,6 @@ def test_concurrent_batches_get_their_own_ids(step, monkeypatch):
     Fails on MySQL if ids are assumed to be consecutive from the first one.
     """
     monkeypatch.setattr(insert, "MAX_ROWS_PER_INSERT", 20)
-    # On MySQL, full chunks are then inserted with JSON_TABLE and the last one with VALUES.
-    monkeypatch.setattr("django_leasequeue.db.queries.inserts._MIN_JSON_TABLE_ROWS", 20)
 
     def dispatch(number):
         if not connection.features.can_return_rows_from_bulk_insert:

@@ -29,7 +29,6 @@ from tests.support.job_rows import (
     crash_after_statements,
     deadlock_error,
     ids,
-    isolation,
     row,
     table,
     temporary_task,
@@ -223,41 +222,14 @@ def test_series_creates_related_rows(option):
     assert model.objects.count() == 2
 
 
-@pytest.mark.parametrize("length", [996, 997])
-def test_long_series_stores_arguments_intact(length):
-    """On MySQL, arguments of up to 1,000 characters of JSON are sent through JSON_TABLE."""
+def test_long_series_stores_arguments_intact():
     texts = ['"', "\\", "\n", "%s", "ä\U0001f600", "'; --", None, 1e22, 2**70]
-    texts = [*texts, "x" * length] * 10
+    texts = [*texts, "x" * 1000] * 10
     bound = add.using(group="ä", delay=1)
-    with capture_statements() as seen:
-        results = dispatch_many(bound.spec(text, b=n) for n, text in enumerate(texts))
+    results = dispatch_many(bound.spec(text, b=n) for n, text in enumerate(texts))
     assert list(Job.objects.order_by("id").values_list("id", "args", "kwargs")) == [
         (results[n].job.id, [text], {"b": n}) for n, text in enumerate(texts)
     ]
-    is_mysql = connection.display_name == "MySQL"
-    assert any("JSON_TABLE" in sql for sql in seen) == (is_mysql and length == 996)
-
-
-@pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
-def test_no_json_table_if_autoinc_lock_would_block_inserts():
-    def in_mode_1(execute, sql, *rest):
-        return execute(sql.replace("@@innodb_autoinc_lock_mode", "1"), *rest)
-
-    with connection.execute_wrapper(in_mode_1), capture_statements() as seen:
-        dispatch_many(add.spec(number, 0) for number in range(100))
-    assert not any("JSON_TABLE" in sql for sql in seen)
-
-
-@pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL and MariaDB only")
-@pytest.mark.django_db(transaction=True)
-def test_no_json_table_if_replica_could_assign_other_ids():
-    with (
-        isolation("repeatable read"),
-        transaction.atomic(),
-        capture_statements() as seen,
-    ):
-        dispatch_many(add.spec(number, 0) for number in range(100))
-    assert not any("JSON_TABLE" in sql for sql in seen)
 
 
 def long_series():
