@@ -12,7 +12,6 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
 from django_leasequeue.concurrency.rivals import RivalFinder, SortKey
 from django_leasequeue.concurrency.slots import (
-    PENDING_JOBS_FILTER,
     SlotHolder,
     get_runs_with_lease,
     ignore_database_errors,
@@ -29,7 +28,7 @@ from django_leasequeue.concurrency.waiting_lines import (
 )
 from django_leasequeue.db.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.fields import decode_json_column
-from django_leasequeue.states import Blocked
+from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -367,7 +366,7 @@ class LimitEnforcer:
                 if job.concurrency_key is not None
             }
             to_block = db.filter_by_ids(
-                self._job_queryset, [job.id for job in waiting], **PENDING_JOBS_FILTER
+                self._job_queryset, [job.id for job in waiting], status=Status.PENDING
             )
             to_block.update(blocked=Blocked.AWAITS_SLOT)
         return admitted, bool(waiting or woken)
@@ -474,7 +473,7 @@ class LimitEnforcer:
                 # wake each other in a tight loop.
                 slots.rival_ids_ahead.add(head[2])
                 break
-            if not wake_jobs(self._job_queryset, [head[2]]):
+            if not wake_jobs(self._job_queryset, [head[2]], Blocked.AWAITS_SLOT):
                 # The blocked job couldn't be unblocked, because another transaction has
                 # locked its row. Give up, since a claim must never wait for a lock.
                 break

@@ -49,9 +49,10 @@ KEY_BATCH_SIZE = 500
 # How often to try to lock a row that another claim has locked, and the pause between tries.
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 5, 0.003
 _CONCURRENCY_LIMIT_OR_DEFAULT = Coalesce("concurrency_limit", Value(1))
-# Every UPDATE that blocks or wakes jobs uses this filter, because it must only change
-# pending jobs.
-PENDING_JOBS_FILTER = {"status": Status.PENDING}
+_STATE_AFTER_WAKING = {
+    Blocked.AWAITS_SLOT: Blocked.NO,
+    Blocked.AWAITS_TURN_IN_LINE: Blocked.NOT_BLOCKED_WITH_LIMITS,
+}
 # A run that counts towards a concurrency limit, as (job id, the job's claim count). The
 # claim count distinguishes this run from later runs of the same job.
 SlotHolder = tuple[int, int]
@@ -101,12 +102,8 @@ def get_runs_with_lease(
             "status": Status.RUNNING,
             "processing_until__lte": db.DatabaseNow(),
         }
-        expired_jobs = db.filter_by_ids(
-            rows, sorted(expired_ids), **expired_filter
-        ).order_by("pk")
-        expired_ids = set(
-            db.lock_available_rows(expired_jobs.values_list("pk", flat=True))
-        )
+        expired_jobs = db.filter_by_ids(rows, sorted(expired_ids), **expired_filter)
+        expired_ids = set(db.lock_available_ids(expired_jobs))
     return {(job.id, job.claims) for job in running if job.id not in expired_ids}
 
 
@@ -347,9 +344,7 @@ def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
         lines, map(get_waiting_line_id, keys), wake_at__isnull=False
     )
     with db.write_transaction(rows):
-        locked_ids = db.lock_available_rows(
-            awaited.order_by("pk").values_list("pk", flat=True)
-        )
+        locked_ids = db.lock_available_ids(awaited)
         if db.filter_by_ids(lines, locked_ids).update(wake_at=db.DatabaseNow()):
             db.notify_workers(rows.db, rows.model._meta.db_table)
 
@@ -360,7 +355,9 @@ def _wake_jobs_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
         wake = partial(
             db.update_in_bulk_or_one_by_one,
             waiting.filter(queue=queue).order_by(*CLAIM_ORDER),
-            partial(_wake_unlocked_jobs, rows, AWAITS_SLOT_INDEX_NAME),
+            partial(
+                _wake_unlocked_jobs, rows, Blocked.AWAITS_SLOT, AWAITS_SLOT_INDEX_NAME
+            ),
         )
         refused_before = set(db.get_unwritable_job_ids(rows.db))
         wake(count)
@@ -387,23 +384,25 @@ def _iter_concurrency_limit_per_queue(
         yield first_job
 
 
-def wake_jobs(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Unblock these waiting jobs, skipping locked rows. Return the ids that were unblocked."""
-    queryset = db.filter_by_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
+def wake_jobs(rows: QuerySet[Job], ids: Collection[int], blocked: Blocked) -> set[int]:
+    """Unblock the jobs that wait in this state, skipping locked rows. Return their ids."""
+    if not ids:
+        return set()
+    queryset = db.filter_by_ids(rows, ids, blocked=blocked).order_by("pk")
     parts = db.update_in_bulk_or_one_by_one(
-        queryset, partial(_wake_unlocked_jobs, rows, "PRIMARY")
+        queryset, partial(_wake_unlocked_jobs, rows, blocked, "PRIMARY")
     )
     return set().union(*parts)
 
 
 def _wake_unlocked_jobs(
-    rows: QuerySet[Job], index: str, jobs: QuerySet[Job]
+    rows: QuerySet[Job], blocked: Blocked, index: str, jobs: QuerySet[Job]
 ) -> set[int]:
     """Unblock the jobs in the queryset that are not locked, and return their ids."""
     locked_ids = set(db.lock_available_rows(jobs.values_list("pk", flat=True), index))
     if locked_ids:
-        db.filter_by_ids(rows, locked_ids, **PENDING_JOBS_FILTER).update(
-            blocked=Blocked.NO, unblocked_at=db.DatabaseNow()
+        db.filter_by_ids(rows, locked_ids, status=Status.PENDING).update(
+            blocked=_STATE_AFTER_WAKING[blocked], unblocked_at=db.DatabaseNow()
         )
     return locked_ids
 

@@ -435,7 +435,9 @@ class LockedWaitingLines:
         if stale:
             blocked, stale = self._find_blocked_and_stale_job_ids(line, front, queue)
         to_wake = {entry.job for entry in candidates if entry.awaits == line.pk} | stale
-        woken = _wake_jobs(self._job_queryset, to_wake & blocked)
+        woken = slots.wake_jobs(
+            self._job_queryset, to_wake & blocked, Blocked.AWAITS_TURN_IN_LINE
+        )
         # Remove outdated entries from the waiting line, except for jobs that are still
         # blocked because their row was locked. Without an entry, nothing would ever
         # unblock such a job.
@@ -632,24 +634,6 @@ def iter_next_job_ids(rows: QuerySet[Job], key: str) -> Iterator[int]:
             yield entry.job
 
 
-def _wake_jobs(rows: QuerySet[Job], ids: set[int]) -> set[int]:
-    """Unblock these waiting jobs, skipping locked rows. Return the ids that were unblocked."""
-
-    def wake_unlocked(jobs: QuerySet[Job]) -> list[int]:
-        locked_ids = db.lock_available_rows(jobs.values_list("pk", flat=True))
-        db.filter_by_ids(rows, locked_ids, status=Status.PENDING).update(
-            blocked=Blocked.NOT_BLOCKED_WITH_LIMITS, unblocked_at=db.DatabaseNow()
-        )
-        return locked_ids
-
-    if not ids:
-        return set()
-    blocked = db.filter_by_ids(rows, ids, blocked=Blocked.AWAITS_TURN_IN_LINE).order_by(
-        "pk"
-    )
-    return set().union(*db.update_in_bulk_or_one_by_one(blocked, wake_unlocked))
-
-
 def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
     """Unblock jobs that wait for a rate or concurrency limit, if it is time to check them.
 
@@ -766,10 +750,7 @@ def prune_unused_waiting_lines(rows: QuerySet[Job]) -> int:
 
     def delete_if_unused(ids: list[int]) -> int:
         with db.write_transaction(rows):
-            still_unused = db.filter_by_ids(table, ids, **unused).order_by("pk")
-            locked_ids = db.lock_available_rows(
-                still_unused.values_list("pk", flat=True)
-            )
+            locked_ids = db.lock_available_ids(db.filter_by_ids(table, ids, **unused))
             return (
                 db.delete_rows(db.filter_by_ids(table, locked_ids)) if locked_ids else 0
             )

@@ -33,6 +33,7 @@ from django_leasequeue.db.locks import (
     exclude_ids,
     filter_by_ids,
     has_row_locks,
+    lock_available_ids,
     lock_available_rows,
     lock_rows,
     lock_rows_still_matching,
@@ -104,7 +105,6 @@ from django_leasequeue.db.queries.inserts import (
 )
 from django_leasequeue.db.queries.limits import (
     AWAITS_SLOT_INDEX_NAME,
-    AwaitedKeyRow,
     LimitStatements,
     LockedLineRow,
     LockedSlotsRow,

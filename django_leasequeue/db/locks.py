@@ -127,6 +127,11 @@ def lock_available_rows(rows: QuerySet[Model, T], index: str = "PRIMARY") -> lis
     return list(force_index(rows, index))
 
 
+def lock_available_ids(rows: QuerySet[Model]) -> list[int]:
+    """Like lock_available_rows(), but lock in primary key order and return only the ids."""
+    return lock_available_rows(rows.order_by("pk").values_list("pk", flat=True))
+
+
 def lock_rows_still_matching(
     rows: QuerySet[Model, T], ids: Iterable[int], condition: Q
 ) -> list[T]:
@@ -334,8 +339,7 @@ def update_when_unlocked(
         batch = remaining[:UPDATE_BATCH_SIZE]
         try:
             with write_transaction(rows):
-                queryset = filter_by_ids(rows, batch).order_by("pk")
-                locked_ids = lock_available_rows(queryset.values_list("pk", flat=True))
+                locked_ids = lock_available_ids(filter_by_ids(rows, batch))
                 filter_by_ids(rows, locked_ids).update(**columns)
         except Error as error:
             if not is_transient(error, connection):

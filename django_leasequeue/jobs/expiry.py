@@ -164,8 +164,7 @@ def _process_due_expiry_checks(rows: QuerySet[Job], since: Expression | None) ->
         due_checks = due_checks.filter(check_at__gte=since)
     due_ids = list(due_checks.values_list("pk", flat=True)[:BATCH_SIZE])
     with db.write_transaction(rows):
-        due = db.filter_by_ids(checks, due_ids).order_by("pk")
-        ids = db.lock_available_rows(due.values_list("pk", flat=True))
+        ids = db.lock_available_ids(db.filter_by_ids(checks, due_ids))
         if not ids:
             return 0
         _cancel_expired_skipping_locked(rows, ids)

@@ -91,8 +91,6 @@ class Alternation:
     def _find_locked_ids(self, ids: set[int]) -> set[int]:
         if not ids or not db.has_row_locks(self._rows):
             return set()
-        jobs = db.filter_by_ids(self._rows, ids, status=Status.PENDING).order_by("pk")
+        jobs = db.filter_by_ids(self._rows, ids, status=Status.PENDING)
         with db.write_transaction(self._rows):
-            return ids.difference(
-                db.lock_available_rows(jobs.values_list("pk", flat=True))
-            )
+            return ids.difference(db.lock_available_ids(jobs))

@@ -247,7 +247,7 @@ def _unblock_jobs(rows: QuerySet[Job], jobs: QuerySet[Job]) -> tuple[list[int], 
 
     Rows locked by another transaction are left for the next check.
     """
-    locked = db.lock_available_rows(jobs.order_by("pk").values_list("pk", flat=True))
+    locked = db.lock_available_ids(jobs)
     if not locked:
         return locked, 0
     waiting = {"blocked__in": AWAITING_GROUP_STATES, "status": Status.PENDING}

@@ -72,9 +72,7 @@ def record_group_sizes(rows: QuerySet[Job], dependencies: QuerySet[Dependency]) 
             unchanged = db.filter_by_ids(
                 table, id_batch, member_count=count, last_member_id=last_id
             )
-            locked_ids = db.lock_available_rows(
-                unchanged.order_by("pk").values_list("pk", flat=True)
-            )
+            locked_ids = db.lock_available_ids(unchanged)
             db.filter_by_ids(table, locked_ids).update(
                 member_count=new_count, last_member_id=new_last_id
             )

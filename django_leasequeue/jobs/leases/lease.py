@@ -182,7 +182,7 @@ def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
 
 def _extend_leases(lease: float, jobs: QuerySet[Job]) -> int:
     """Extend the leases of the unlocked jobs in `jobs`, and return their number."""
-    ids = db.lock_available_rows(jobs.order_by("pk").values_list("pk", flat=True))
+    ids = db.lock_available_ids(jobs)
     return db.filter_by_ids(jobs, ids).update(processing_until=db.DatabaseNow(lease))
 
 
