@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar
 
 from django.db import (
     Error,
@@ -25,6 +25,7 @@ from django.db.models import Model
 
 from django_leasequeue import clock
 from django_leasequeue.db.derived_connections import open_derived_connection
+from django_leasequeue.db.meta import get_column
 from django_leasequeue.private_api.connections import find_connection_for_error
 
 # MySQL error codes that are safe to retry: deadlock (Galera also reports it on COMMIT
@@ -280,9 +281,8 @@ def is_unique_violation(
             and last_quoted is not None
             and last_quoted[1].rpartition(".")[2] == constraint.name
         )
-    get_model_field = cast(Callable[[str], Any], model._meta.get_field)
     columns = ", ".join(
-        f"{model._meta.db_table}.{get_model_field(name).column}" for name in names
+        f"{model._meta.db_table}.{get_column(model, name)}" for name in names
     )
     return str(error) == f"UNIQUE constraint failed: {columns}"
 

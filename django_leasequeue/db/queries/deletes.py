@@ -144,9 +144,9 @@ def _delete_batch(
             return set()
         if needs_collector:
             _delete_with_collector(to_delete)
-            return set(locked_ids)
-        delete_rows(to_delete)
-        delete_related_rows(rows, locked_ids)
+        else:
+            delete_rows(to_delete)
+            delete_related_rows(rows, locked_ids)
         return set(locked_ids)
 
 

@@ -29,7 +29,6 @@ MAX_PREDECESSORS = 20
 
 # The tables of models.Dependency and models.GroupWait. This layer can't import the models.
 _DEPENDENCY_TABLE, _WAIT_TABLE = "leasequeue_dependency", "leasequeue_groupwait"
-_INDEX_HINTS = {"mysql": "FORCE INDEX ({})", "sqlite": "INDEXED BY {}"}
 _PRIMARY_KEY_HINTS = {"mysql": "FORCE INDEX (PRIMARY)", "sqlite": "NOT INDEXED"}
 
 
@@ -120,7 +119,7 @@ class FollowerStatements:
 
         Return whether all were unblocked. This is for MySQL, MariaDB and SQLite.
         """
-        hint = _INDEX_HINTS[self._vendor].format(_BY_PREDECESSOR.name)
+        hint = self._statements.index_hint(_BY_PREDECESSOR.name)
         links = self._statements.fetch(
             f"""
             SELECT job_id, CASE WHEN {self._is_ready_sql("followed.job_id")}
@@ -192,7 +191,7 @@ class FollowerStatements:
                 SELECT {select} FROM {table} link WHERE {first} >= {value} AND {first} <= {value}
                 ORDER BY {first}, {second}
             """
-        hint = _INDEX_HINTS[self._vendor].format(name)
+        hint = self._statements.index_hint(name)
         return f"SELECT {select} FROM {table} link {hint} WHERE {first} = {value}"
 
     def _is_waiting_sql(self) -> str:

@@ -391,10 +391,7 @@ class LimitStatements:
         self, column: str, condition: str, order: str = _AWAITS_SLOT_ORDER
     ) -> str:
         """Return SQL that selects a column of the jobs that wait for a slot, in index order."""
-        hint = {
-            "mysql": f"FORCE INDEX ({AWAITS_SLOT_INDEX_NAME})",
-            "sqlite": f"INDEXED BY {AWAITS_SLOT_INDEX_NAME}",
-        }.get(self._vendor, "")
+        hint = self._statements.index_hint(AWAITS_SLOT_INDEX_NAME)
         return f"""
             SELECT {column} FROM {self._statements.table} {hint}
             WHERE blocked = {Blocked.AWAITS_SLOT} AND {condition} ORDER BY {order}

@@ -300,8 +300,7 @@ class ShareStatements:
         return (prefix if self._vendor == "mysql" else "") + LANE_ORDER_SQL
 
     def _hint(self, index: str) -> str:
-        hints = {"mysql": f"FORCE INDEX ({index})", "sqlite": f"INDEXED BY {index}"}
-        return f"{self._statements.table} {hints.get(self._vendor, '')}"
+        return f"{self._statements.table} {self._statements.index_hint(index)}"
 
     def _adapt(self, time: datetime) -> datetime | str:
         return adapt_datetime(time, self._statements.connection)

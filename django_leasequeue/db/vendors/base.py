@@ -141,6 +141,11 @@ class BaseJobStatements(ABC):
 
     # --- SQL fragments
 
+    def index_hint(self, index: str) -> str:
+        """Return the hint that follows a table's name to choose its index. PostgreSQL has none."""
+        hints = {"mysql": f"FORCE INDEX ({index})", "sqlite": f"INDEXED BY {index}"}
+        return hints.get(self.connection.vendor, "")
+
     @abstractmethod
     def seconds_until_sql(self, time_sql: str) -> str:
         """Return SQL for the seconds from now until a time, negative if it has passed."""
