@@ -25,6 +25,7 @@ from django_leasequeue.exceptions import JobGone, UnknownTask
 from django_leasequeue.jobs.rows.batching import (
     BATCH_SIZE,
     RETRY_SECONDS,
+    filter_in_batches,
     sorted_id_batches,
 )
 from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs
@@ -166,10 +167,8 @@ def _check_job_ids_not_reused(
         if "nonce" in identity
     }
     actual: set[tuple[int, int | None]] = set()
-    for id_batch in sorted_id_batches({pk for pk, _ in expected}):
-        actual.update(
-            db.filter_by_ids(rows, id_batch).order_by().values_list("pk", "nonce")
-        )
+    for jobs in filter_in_batches(rows, {pk for pk, _ in expected}):
+        actual.update(jobs.values_list("pk", "nonce"))
     if missing := expected - actual:
         raise JobGone(min(pk for pk, _ in missing))
 

@@ -30,7 +30,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import events, row_updates
-from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import filter_in_batches, sorted_id_batches
 from django_leasequeue.jobs.rows.columns import JobColumns
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, removed_members
@@ -291,13 +291,9 @@ def get_dependents_still_cancelled(
     leaves B cancelled. Retrying only B gets it cancelled again.
     """
     cancelled_again: set[int] = set()
-    for id_batch in sorted_id_batches(retried):
-        jobs = db.filter_by_ids(rows, id_batch).filter(
-            dependencies.has_dependencies_condition(rows)
-        )
-        progress = get_awaited_job_states(
-            rows, dict(jobs.order_by().values_list("pk", "claims"))
-        )
+    for batch in filter_in_batches(rows, retried):
+        jobs = batch.filter(dependencies.has_dependencies_condition(rows))
+        progress = get_awaited_job_states(rows, dict(jobs.values_list("pk", "claims")))
         cancelled_again.update(
             pk for pk, state in progress.items() if state.must_cancel_dependent_job
         )

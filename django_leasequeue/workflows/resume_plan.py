@@ -15,7 +15,7 @@ Each stage costs one query per 500 jobs, and one more if it involves groups.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,7 +26,11 @@ from django_leasequeue import db
 from django_leasequeue.jobs.actions.retry_order import DependencyNode
 from django_leasequeue.jobs.actions.selection import without_ordering
 from django_leasequeue.jobs.rows import events
-from django_leasequeue.jobs.rows.batching import BATCH_SIZE, sorted_id_batches
+from django_leasequeue.jobs.rows.batching import (
+    filter_in_batches,
+    sorted_id_batches,
+    split_into_batches,
+)
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.workflows import dependencies, followers
 
@@ -164,7 +168,10 @@ class Workflow:
                 table.filter(predecessor_id__in=batch)
                 for batch in sorted_id_batches(ids)
             ),
-            *(table.filter(group__in=batch) for batch in _split_labels(groups)),
+            *(
+                table.filter(group__in=batch)
+                for batch in split_into_batches(sorted(groups))
+            ),
         ]
         columns = ("job_id", *(f"job__{name}" for name in JOB_COLUMNS))
         return set[int]().union(
@@ -194,7 +201,7 @@ class Workflow:
         groups = groups - searched
         searched.update(ids, groups)
         table_by_group = db.force_index(self.rows.order_by(), "leasequeue_group")
-        for labels in _split_labels(groups):
+        for labels in split_into_batches(sorted(groups)):
             members = table_by_group.filter(group__in=labels)
             if (size := self._limit.group_size) and self._fetch(
                 members[size : size + 1], "pk"
@@ -321,16 +328,7 @@ def list_jobs_by_kind(
 ) -> dict[JobKind, list[int]]:
     """Group job ids by task, queue and status, in the order of dispatch."""
     ids_by_kind = defaultdict(list)
-    for batch in sorted_id_batches(ids):
-        jobs = db.filter_by_ids(rows, batch).order_by("pk")
-        for pk, task, queue, status in jobs.values_list(
-            "pk", "task", "queue", "status"
-        ):
-            ids_by_kind[JobKind(task, queue, status)].append(pk)
+    for jobs in filter_in_batches(rows, ids):
+        for pk, *kind in jobs.order_by("pk").values_list("pk", *JobKind._fields):
+            ids_by_kind[JobKind(*kind)].append(pk)
     return dict(ids_by_kind)
-
-
-def _split_labels(labels: set[str]) -> Iterator[list[str]]:
-    ordered = sorted(labels)
-    for start in range(0, len(ordered), BATCH_SIZE):
-        yield ordered[start : start + BATCH_SIZE]

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
-from django_leasequeue import db
-from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import filter_in_batches
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -23,7 +22,7 @@ def get_resume_warnings(
     """Return the warnings that apply to any of these jobs, with the ids of the affected jobs."""
     warnings: dict[str, list[int]] = {}
     for message, select in selectors_by_message.items():
-        for batch in sorted_id_batches(ids):
-            for pk in select(db.filter_by_ids(rows, batch).order_by()):
+        for jobs in filter_in_batches(rows, ids):
+            for pk in select(jobs):
                 warnings.setdefault(message, []).append(pk)
     return warnings

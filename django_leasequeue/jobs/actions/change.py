@@ -43,7 +43,11 @@ from django_leasequeue.jobs.dispatch.dedup_takeover import (
     DedupAcquireStatus,
 )
 from django_leasequeue.jobs.rows import events, row_updates
-from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.jobs.rows.batching import (
+    RETRY_SECONDS,
+    filter_in_batches,
+    sorted_id_batches,
+)
 from django_leasequeue.shares.due_times import DUE_AT, get_due_time
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
@@ -208,8 +212,9 @@ class ChangeRequest:
         queue = (
             None if db.has_row_locks(rows) else self._shared_column_values.get("queue")
         )
-        for batch in sorted_id_batches(ids) if self.changes_arguments or queue else ():
-            pending = db.filter_by_ids(rows, batch, status=Status.PENDING).order_by()
+        if not (self.changes_arguments or queue):
+            return
+        for pending in filter_in_batches(rows, ids, status=Status.PENDING):
             for task, timeout in pending.values_list("task", "timeout").distinct():
                 if self.changes_arguments:
                     self._prepare_job(task)
@@ -223,8 +228,7 @@ class ChangeRequest:
         if (self._args is None) == (self._kwargs is None):
             return ""
         omitted = "args" if self._args is None else "kwargs"
-        for batch in sorted_id_batches(ids):
-            jobs = db.filter_by_ids(rows, batch, status=Status.PENDING).order_by()
+        for jobs in filter_in_batches(rows, ids, status=Status.PENDING):
             for pk, task, old in jobs.values_list("pk", "task", omitted):
                 new = _get_argument_names(task, self._args or self._kwargs)
                 if _get_argument_names(task, old) - new:

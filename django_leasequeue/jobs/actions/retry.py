@@ -38,8 +38,8 @@ from django_leasequeue.jobs.rows import events, row_updates
 from django_leasequeue.jobs.rows.batching import (
     RETRY_SECONDS,
     apply_in_batches,
+    filter_in_batches,
     merge_batch_results,
-    sorted_id_batches,
     split_into_batches,
 )
 from django_leasequeue.jobs.rows.columns import JobColumns
@@ -133,16 +133,13 @@ def retry(
     holders = {} if holders is None else holders
     request = _RetryRequest(selection, followers, is_resume, keep_steps, holders)
     result = _retry_in_order(request, selection.ids)
-    for batch in sorted_id_batches(
-        result.unfinished.intersection(selection.ids_with_expiry)
-    ):
+    unfinished = result.unfinished.intersection(selection.ids_with_expiry)
+    for jobs in filter_in_batches(selection.rows, unfinished):
         # Expired jobs are cancelled before a retry, but one whose row was locked is
         # still pending. Report it as busy rather than unfinished, because trying again
         # later will work.
-        expired = db.filter_by_ids(selection.rows, batch).filter(
-            dedup.expired_job_condition()
-        )
-        busy = set(expired.order_by().values_list("pk", flat=True))
+        expired = jobs.filter(dedup.expired_job_condition())
+        busy = set(expired.values_list("pk", flat=True))
         result.unfinished.difference_update(busy)
         result.busy.update(busy)
     return result

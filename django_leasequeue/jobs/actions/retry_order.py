@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
-from django_leasequeue import db
-from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import filter_in_batches, sorted_id_batches
 from django_leasequeue.states import FINAL
 from django_leasequeue.tasks.job_spec import DedupKey
 from django_leasequeue.workflows import dependencies
@@ -56,9 +55,9 @@ class RetryPlan:
         edges = dependencies.get_dependency_queryset(rows).values_list(
             "job_id", "predecessor_id", "group"
         )
-        for batch in sorted_id_batches(plan.ids):
+        for batch in filter_in_batches(rows, plan.ids):
             followers = []
-            jobs = db.filter_by_ids(rows, batch).order_by().values_list(*columns)
+            jobs = batch.values_list(*columns)
             for pk, status, group, follows, queue, dedup_id, released, hold in jobs:
                 if dedup_id or released:
                     plan.dedup_key_by_job_id[pk] = queue, dedup_id or released

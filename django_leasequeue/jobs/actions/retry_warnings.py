@@ -11,7 +11,7 @@ from django_leasequeue import db
 from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import events
-from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import filter_in_batches
 from django_leasequeue.states import Status
 from django_leasequeue.steps.lookups import get_step_queryset
 from django_leasequeue.utils.caller_warnings import describe_jobs
@@ -19,6 +19,8 @@ from django_leasequeue.workflows.dependencies import get_group_wait_queryset
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
+
+_UNSUCCESSFUL_STATUSES = [Status.FAILED, Status.CANCELLED]
 
 
 def find_outdated_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
@@ -34,11 +36,11 @@ def find_outdated_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
         has_expired=expired_job_condition(),
         successor=Subquery(successors.order_by().values("pk")),
     )
-    ended = Q(status__in=[Status.FAILED, Status.CANCELLED]) | Q(has_expired=True)
+    ended = Q(status__in=_UNSUCCESSFUL_STATUSES) | Q(has_expired=True)
     jobs = jobs.filter(db.prevent_index_use(ended, using=rows.db))
     columns = "pk", "has_expired", "superseded_by", "successor", "events"
-    for batch in sorted_id_batches(ids):
-        found = db.filter_by_ids(jobs, batch).values_list(*columns)
+    for batch in filter_in_batches(jobs, ids):
+        found = batch.values_list(*columns)
         for pk, has_expired, superseded_by, successor, log in found:
             kinds = [event["kind"] for event in events.parse_events(log)]
             is_superseded = superseded_by or kinds[-1:] == [events.SUPERSEDED]
@@ -56,11 +58,8 @@ def get_restart_warnings(
     # A cancelled job keeps its GroupWait row until the group has finished.
     waits = get_group_wait_queryset(rows).exclude(group="")
     repeated, early = set[int](), set[int]()
-    for batch in sorted_id_batches(ids):
-        ended = db.filter_by_ids(
-            rows, batch, status__in=[Status.FAILED, Status.CANCELLED]
-        )
-        selected = Q(job_id__in=list(ended.order_by().values_list("pk", flat=True)))
+    for ended in filter_in_batches(rows, ids, status__in=_UNSUCCESSFUL_STATUSES):
+        selected = Q(job_id__in=list(ended.values_list("pk", flat=True)))
         repeated.update(
             steps.filter(selected)
             .order_by()

@@ -28,7 +28,7 @@ from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.actions.action_log import logger
 from django_leasequeue.jobs.rows import deferred_writes, row_updates
-from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, split_into_batches
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
@@ -85,8 +85,7 @@ def find_jobs_by_dedup_key(
         ids_by_queue[queue].append(dedup_id)
     holders: list[Job] = []
     for queue, ids in ids_by_queue.items():
-        for start in range(0, len(ids), MAX_IDS_PER_QUERY):
-            chunk = ids[start : start + MAX_IDS_PER_QUERY]
+        for chunk in split_into_batches(ids, MAX_IDS_PER_QUERY):
             query = annotate_dedup_window_and_expiry(
                 rows.filter(queue=queue, dedup_id__in=chunk)
             ).order_by()
@@ -109,8 +108,7 @@ def lock_existing_jobs(
     annotated = annotate_dedup_window_and_expiry(rows)
     holders = sorted(holders, key=lambda holder: holder.pk)
     locked: list[Job] = []
-    for start in range(0, len(holders), MAX_IDS_PER_QUERY):
-        chunk = holders[start : start + MAX_IDS_PER_QUERY]
+    for chunk in split_into_batches(holders, MAX_IDS_PER_QUERY):
         ids = [holder.pk for holder in chunk]
         if not is_fresh:
             # The jobs may have been read from an old snapshot. A locking read returns

@@ -27,6 +27,7 @@ from django_leasequeue.jobs.rows.batching import (
     BATCH_SIZE,
     RETRY_SECONDS,
     sorted_id_batches,
+    split_into_batches,
 )
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -91,9 +92,8 @@ def _find_older_unfinished_jobs(
     No lock is taken.
     """
     older = {}
-    keys = list(newest)
-    for start in range(0, len(keys), BATCH_SIZE // 2):
-        jobs = rows.filter(concurrency_key__in=keys[start : start + BATCH_SIZE // 2])
+    for keys in split_into_batches(list(newest), BATCH_SIZE // 2):
+        jobs = rows.filter(concurrency_key__in=keys)
         of_keys = jobs.order_by().values_list("pk", "concurrency_key", "status")
         pending = of_keys.filter(status=Status.PENDING, blocked__in=list(Blocked))
         pending = db.force_index(pending, "leasequeue_keyed")

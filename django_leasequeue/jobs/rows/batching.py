@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 BATCH_SIZE = 500
 # Seconds to retry a batch's transaction after transient database errors.
 RETRY_SECONDS = 10.0
+T = TypeVar("T")
 ResultT = TypeVar("ResultT", bound=tuple[set[int] | dict[int, Any], ...])
 
 
@@ -25,10 +26,19 @@ def sorted_id_batches(ids: Iterable[int]) -> Iterator[list[int]]:
     return split_into_batches(sorted(ids))
 
 
-def split_into_batches(ids: list[int]) -> Iterator[list[int]]:
-    """Yield the ids in lists of at most BATCH_SIZE, keeping their order."""
-    for start in range(0, len(ids), BATCH_SIZE):
-        yield ids[start : start + BATCH_SIZE]
+def split_into_batches(items: list[T], size: int | None = None) -> Iterator[list[T]]:
+    """Yield the items in their order, in lists of at most `size` or else BATCH_SIZE."""
+    size = size or BATCH_SIZE
+    for start in range(0, len(items), size):
+        yield items[start : start + size]
+
+
+def filter_in_batches(
+    rows: QuerySet[Job], ids: Iterable[int], **condition: Any
+) -> Iterator[QuerySet[Job]]:
+    """Yield db.filter_by_ids() without an ordering, for each batch of the sorted ids."""
+    for batch in sorted_id_batches(ids):
+        yield db.filter_by_ids(rows, batch, **condition).order_by()
 
 
 def apply_in_batches(

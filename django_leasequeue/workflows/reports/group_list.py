@@ -20,7 +20,7 @@ from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
 )
-from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.jobs.rows.batching import sorted_id_batches, split_into_batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks.job_spec import CELERY_PREFIX, MAX_GROUP_LABEL_LENGTH
@@ -333,8 +333,7 @@ def _iter_sizes(
     rows: QuerySet[Job], labels: list[str], limit: int
 ) -> Iterator[tuple[str, int]]:
     """Yield each label with the number of its jobs, up to `limit`."""
-    for offset in range(0, len(labels), SIZE_BATCH_SIZE):
-        batch = labels[offset : offset + SIZE_BATCH_SIZE]
+    for batch in split_into_batches(labels, SIZE_BATCH_SIZE):
         filters = [{"group": label} for label in batch]
         sizes = db.count_up_to_limit(rows, "leasequeue_group", filters, limit)
         yield from zip(batch, sizes, strict=True)

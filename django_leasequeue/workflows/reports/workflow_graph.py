@@ -19,7 +19,7 @@ from django.db.models import Q, QuerySet
 from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
-from django_leasequeue.jobs.rows.batching import BATCH_SIZE
+from django_leasequeue.jobs.rows.batching import BATCH_SIZE, split_into_batches
 from django_leasequeue.models import Dependency, GroupWait, Job
 from django_leasequeue.states import AWAITING_GROUP_STATES, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
@@ -191,10 +191,9 @@ class _GraphSearch:
     def _read_jobs(self, ids: set[int]) -> None:
         """Read jobs with their edges in both directions."""
         ordered = sorted(ids, key=lambda pk: (pk in self.deferred_ids, pk))
-        for offset in range(0, len(ordered), BATCH_SIZE):
+        for batch in split_into_batches(ordered, BATCH_SIZE):
             if self.rows_read >= self.limits.rows:
                 return
-            batch = ordered[offset : offset + BATCH_SIZE]
             jobs = db.filter_by_ids(self.rows, batch)
             found = {
                 pk: JobRow(*columns)
