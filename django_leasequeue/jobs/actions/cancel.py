@@ -22,9 +22,9 @@ from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import deferred_writes
 from django_leasequeue.jobs.rows.batching import (
-    RETRY_SECONDS,
     apply_in_batches,
     sorted_id_batches,
+    write_with_retries,
 )
 from django_leasequeue.jobs.rows.columns import JobColumns
 from django_leasequeue.jobs.rows.events import (
@@ -123,34 +123,30 @@ def _cancel_batch(
 
 def _request_cancel(rows: QuerySet[Job], ids: set[int]) -> None:
     """Ask the running jobs in `ids` to stop, and cancel any that have become pending again."""
-    db.retry_transient(
-        rows.db, RETRY_SECONDS, _write_cancel_requests, rows, sorted(ids)
-    )
+    keys = write_with_retries(rows, partial(_write_cancel_requests, rows, sorted(ids)))
+    slots.wake_waiting_jobs_on_commit(rows, keys)
 
 
-def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> None:
+def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> Counter[str]:
+    """Write the requests, and return the concurrency keys of the cancelled jobs."""
     # Wait for locked rows instead of skipping them. A worker may be requeuing or
     # claiming one of these jobs right now, and that job would otherwise miss its
     # cancellation.
     unfinished = Q(status__in=UNFINISHED_STATUSES)
     statuses = rows.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
     keys: Counter[str] = Counter()
-    with (
-        db.write_transaction(rows),
-        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
-    ):
-        locked = db.lock_rows_still_matching(statuses, ids, unfinished)
-        pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
-        running = [pk for pk, status, *_ in locked if status == Status.RUNNING]
-        now: Any = locked[0][-1] if locked else None
-        if pending:
-            changes = _build_cancel_columns(now)
-            db.filter_by_ids(rows, pending, status=Status.PENDING).update(**changes)
-            keys.update(key for pk, _, key, _ in locked if pk in pending and key)
-        if running:
-            changes = _build_cancel_request_columns(now)
-            db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
-    slots.wake_waiting_jobs_on_commit(rows, keys)
+    locked = db.lock_rows_still_matching(statuses, ids, unfinished)
+    pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
+    running = [pk for pk, status, *_ in locked if status == Status.RUNNING]
+    now: Any = locked[0][-1] if locked else None
+    if pending:
+        changes = _build_cancel_columns(now)
+        db.filter_by_ids(rows, pending, status=Status.PENDING).update(**changes)
+        keys.update(key for pk, _, key, _ in locked if pk in pending and key)
+    if running:
+        changes = _build_cancel_request_columns(now)
+        db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
+    return keys
 
 
 def _build_cancel_columns(now: datetime) -> JobColumns:

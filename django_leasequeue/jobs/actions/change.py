@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
@@ -36,7 +37,7 @@ from django_leasequeue.jobs.actions.current_limits import (
     replace_queue_limits,
     update_limits,
 )
-from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.actions.selection import JobSelection, split_by_status
 from django_leasequeue.jobs.dispatch import dedup_takeover
 from django_leasequeue.jobs.dispatch.dedup_takeover import (
     DedupAcquireResult,
@@ -44,9 +45,9 @@ from django_leasequeue.jobs.dispatch.dedup_takeover import (
 )
 from django_leasequeue.jobs.rows import events, row_updates
 from django_leasequeue.jobs.rows.batching import (
-    RETRY_SECONDS,
     filter_in_batches,
     sorted_id_batches,
+    write_with_retries,
 )
 from django_leasequeue.shares.due_times import DUE_AT, get_due_time
 from django_leasequeue.states import Blocked, Status
@@ -485,16 +486,9 @@ def _change_batch(
     rows = selection.rows
     connection = connections[rows.db]
     for postpone_dedup in (False, True):
+        write = partial(_change_unlocked_jobs, selection, request, ids, postpone_dedup)
         try:
-            return db.retry_transient(
-                rows.db,
-                RETRY_SECONDS,
-                _change_unlocked_jobs,
-                selection,
-                request,
-                ids,
-                postpone_dedup,
-            )
+            return write_with_retries(rows, write)
         except Error as error:
             is_taken = isinstance(error, IntegrityError) and db.is_unique_violation(
                 error, rows.model, "queue", "dedup_id"
@@ -519,22 +513,15 @@ def _change_unlocked_jobs(
     `ids_needing_new_dedup_id`.
     """
     rows, postponed = selection.rows, set[int]()
-    with (
-        db.write_transaction(rows),
-        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
-    ):
-        updates = [
-            (job, request.get_changed_columns(job))
-            for job in _lock_pending_jobs(selection, request, ids)
-        ]
-        if postpone_dedup:
-            postponed = {
-                job.pk
-                for job, new in updates
-                if _get_dedup_key_to_acquire(job, new) is not None
-            }
-        changed = {job.pk for job, new in updates if new} - postponed
-        _write_changes(rows, [update for update in updates if update[0].pk in changed])
+    updates = _lock_pending_jobs(selection, request, ids)
+    if postpone_dedup:
+        postponed = {
+            job.pk
+            for job, new in updates
+            if _get_dedup_key_to_acquire(job, new) is not None
+        }
+    changed = {job.pk for job, new in updates if new} - postponed
+    _write_changes(rows, [update for update in updates if update[0].pk in changed])
     return _BatchChangeResult(
         changed, {job.pk for job, _ in updates} - changed - postponed, postponed
     )
@@ -544,10 +531,7 @@ def _change_with_new_dedup_id(
     rows: QuerySet[Job], selection: JobSelection, request: ChangeRequest, pk: int
 ) -> DedupAcquireResult:
     """Change one job that needs a new dedup id, or return the job that holds that id."""
-    updates = [
-        (job, request.get_changed_columns(job))
-        for job in _lock_pending_jobs(selection, request, [pk])
-    ]
+    updates = _lock_pending_jobs(selection, request, [pk])
     if not updates:
         return DedupAcquireStatus.JOB_UNAVAILABLE, None
     [(job, new)] = updates
@@ -563,8 +547,8 @@ def _change_with_new_dedup_id(
 
 def _lock_pending_jobs(
     selection: JobSelection, request: ChangeRequest, ids: list[int]
-) -> list[_PendingJobRow]:
-    """Lock and return the pending jobs in `ids`, skipping rows that are already locked."""
+) -> list[tuple[_PendingJobRow, dict[str, Any]]]:
+    """Lock the unlocked pending jobs in `ids`, and return each with its changed columns."""
     omitted = () if request.changes_arguments or request.limits else _ARGUMENT_COLUMNS
     columns = [name for name in _PendingJobRow._fields if name not in omitted]
     pending = db.filter_by_ids(selection.rows, ids, status=Status.PENDING).order_by(
@@ -577,7 +561,7 @@ def _lock_pending_jobs(
         # A duplicate dispatch may have replaced an expiry since the first validation.
         expiring = [job.pk for job in jobs if job.expires_at]
         request.validate_due_times(selection.rows, expiring)
-    return jobs
+    return [(job, request.get_changed_columns(job)) for job in jobs]
 
 
 def _get_dedup_key_to_acquire(
@@ -697,8 +681,7 @@ def _classify_skipped_jobs(
     rows: QuerySet[Job], ids: set[int], result: ChangeResult
 ) -> None:
     """Classify jobs that weren't changed as busy, not waiting or gone, without locking them."""
-    statuses = dict(rows.filter(pk__in=ids).values_list("pk", "status"))
-    pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
-    result.busy.update(pending)
-    result.not_waiting.update(statuses.keys() - pending)
-    result.gone.update(ids - statuses.keys())
+    busy, not_waiting, gone = split_by_status(rows, ids, Status.PENDING)
+    result.busy.update(busy)
+    result.not_waiting.update(not_waiting)
+    result.gone.update(gone)

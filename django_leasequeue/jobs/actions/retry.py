@@ -27,7 +27,7 @@ from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions.retry_order import DependencyNode, RetryPlan
-from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.actions.selection import JobSelection, split_by_status
 from django_leasequeue.jobs.dispatch import dedup_takeover
 from django_leasequeue.jobs.dispatch.dedup_takeover import (
     DedupAcquireResult,
@@ -428,16 +428,10 @@ def _make_batch_due_now(
             columns: JobColumns = {"run_at": db.DatabaseNow(), **event}
             _get_delayed_jobs(rows, made_due).update(**columns)
     others = set(ids) - made_due
-    statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))
-    pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
+    pending, not_waiting, gone = split_by_status(rows, others, Status.PENDING)
     busy = set(_get_delayed_jobs(rows, pending).values_list("pk", flat=True))
-    return RunNowResult(
-        made_due,
-        unchanged=pending - busy,
-        not_waiting=statuses.keys() - pending,
-        busy=busy,
-        gone=others - statuses.keys(),
-    )
+    unchanged = pending - busy
+    return RunNowResult(made_due, unchanged, not_waiting, busy, gone)
 
 
 def _get_delayed_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:

@@ -169,6 +169,15 @@ class JobSelection:
             self._state_hash_by_job_id[pk] = hash(tuple(version))
 
 
+def split_by_status(
+    rows: QuerySet[Job], ids: set[int], status: Status
+) -> tuple[set[int], set[int], set[int]]:
+    """Return the ids that have this status, another status, and no row. No lock is taken."""
+    statuses = dict(rows.filter(pk__in=ids).values_list("pk", "status"))
+    matching = {pk for pk in statuses if statuses[pk] == status}
+    return matching, statuses.keys() - matching, ids - statuses.keys()
+
+
 def without_ordering(queryset: QuerySet[ModelT]) -> QuerySet[ModelT]:
     """Return the queryset without its ordering, unless a slice or DISTINCT ON depends on it."""
     if is_sliced(queryset) or has_distinct_fields(queryset):

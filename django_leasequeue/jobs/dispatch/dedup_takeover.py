@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import Error, IntegrityError, connections
@@ -17,7 +18,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock, db, dedup
 from django_leasequeue.jobs.dispatch.duplicates import release_dedup_ids
 from django_leasequeue.jobs.rows import deferred_writes
-from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, write_with_retries
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -51,9 +52,7 @@ def retry_on_dedup_race(
     deadline = clock.now() + RETRY_SECONDS
     while True:
         try:
-            return db.retry_transient(
-                rows.db, RETRY_SECONDS, _call_in_transaction, rows, change, *arguments
-            )
+            return write_with_retries(rows, partial(change, rows, *arguments))
         except IntegrityError:
             # A concurrent transaction gave the dedup id to another job first. Trying
             # again will find that job, unless this transaction reads from an older
@@ -66,16 +65,6 @@ def retry_on_dedup_race(
             if not db.is_lock_timeout(error, connection):
                 raise
             return DedupAcquireStatus.ROW_LOCKED, None
-
-
-def _call_in_transaction(
-    rows: QuerySet[Job], change: Callable[..., DedupAcquireResult], *arguments: Any
-) -> DedupAcquireResult:
-    with (
-        db.write_transaction(rows),
-        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
-    ):
-        return change(rows, *arguments)
 
 
 def acquire_dedup_id(
@@ -94,13 +83,10 @@ def acquire_dedup_id(
     # running, and the lock would block its worker.
     if not (dedup.holds_dedup_id(holder) and db.reads_see_latest_commits(connection)):
         holder_row = db.filter_by_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
-        locked = db.lock_available_rows(
-            dedup.annotate_dedup_window_and_expiry(holder_row)
-        )
+        annotated = dedup.annotate_dedup_window_and_expiry(holder_row)
+        locked = db.lock_available_rows(annotated)
         if locked and deferred_writes.apply_deferred_writes(rows, [holder.pk]):
-            locked = db.lock_available_rows(
-                dedup.annotate_dedup_window_and_expiry(holder_row)
-            )
+            locked = db.lock_available_rows(annotated.all())
         if not locked:
             return DedupAcquireStatus.ROW_LOCKED, None
         holder = locked[0]

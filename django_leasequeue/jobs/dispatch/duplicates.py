@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from django.db import connections, transaction
@@ -28,7 +29,10 @@ from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.actions.action_log import logger
 from django_leasequeue.jobs.rows import deferred_writes, row_updates
-from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, split_into_batches
+from django_leasequeue.jobs.rows.batching import (
+    split_into_batches,
+    write_with_retries,
+)
 from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
@@ -462,16 +466,10 @@ def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     same_id = {"queue": holder.queue, "dedup_id": holder.dedup_id}
 
     def write_window_end(ids: set[int]) -> None:
-        with (
-            db.write_transaction(rows),
-            db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
-        ):
-            db.filter_by_ids(rows, ids, **same_id).update(**columns)
+        job_row = db.filter_by_ids(rows, ids, **same_id)
+        write_with_retries(rows, partial(job_row.update, **columns))
 
-    def write_with_retries(ids: set[int]) -> None:
-        db.retry_transient(rows.db, RETRY_SECONDS, write_window_end, ids)
-
-    deferred_writes.defer_until_commit(rows, write_with_retries, [holder.pk])
+    deferred_writes.defer_until_commit(rows, write_window_end, [holder.pk])
     _update_job_instance(holder, columns)
 
 

@@ -19,7 +19,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.actions.selection import JobSelection, split_by_status
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows import deferred_writes
 from django_leasequeue.jobs.rows.batching import apply_in_batches
@@ -159,8 +159,7 @@ def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
     renewed even if it has already ended. On SQLite, a transaction blocks all other
     writers, so the leases of other running jobs are renewed too.
     """
-    running_filter = {"processing_token": job.token, "status": Status.RUNNING}
-    jobs = db.filter_by_ids(rows, [job.id], **running_filter)
+    jobs = db.filter_by_ids(rows, [job.id], **_running_with_token_filter(job.token))
     still_held = any(
         db.update_in_bulk_or_one_by_one(jobs, partial(_extend_leases, job.lease))
     )
@@ -380,13 +379,5 @@ def _force_release_batch(
     slots.wake_waiting_jobs_on_commit(rows, keys)
     claimed_since = {row.pk for row in locked} - released - cancelled
     others = set(ids) - released - cancelled - claimed_since
-    statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))
-    busy = {pk for pk, status in statuses.items() if status == Status.RUNNING}
-    return ReleaseResult(
-        released,
-        cancelled,
-        claimed_since,
-        not_running=statuses.keys() - busy,
-        busy=busy,
-        gone=others - statuses.keys(),
-    )
+    busy, not_running, gone = split_by_status(rows, others, Status.RUNNING)
+    return ReleaseResult(released, cancelled, claimed_since, not_running, busy, gone)

@@ -41,6 +41,19 @@ def filter_in_batches(
         yield db.filter_by_ids(rows, batch, **condition).order_by()
 
 
+def write_with_retries(rows: QuerySet[Job], write: Callable[[], T]) -> T:
+    """Call `write()` in a transaction. RETRY_SECONDS limits its retries and its lock waits."""
+
+    def attempt() -> T:
+        with (
+            db.write_transaction(rows),
+            db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
+        ):
+            return write()
+
+    return db.retry_transient(rows.db, RETRY_SECONDS, attempt)
+
+
 def apply_in_batches(
     result: ResultT,
     change: Callable[[QuerySet[Job], list[int]], ResultT],

@@ -6,7 +6,8 @@ from django.db import connection, transaction
 
 from django_leasequeue import Dedup
 from django_leasequeue.jobs.actions import change as change_module
-from django_leasequeue.jobs.dispatch import dedup_takeover, duplicates
+from django_leasequeue.jobs.dispatch import duplicates
+from django_leasequeue.jobs.rows import batching
 from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import Job
 from tests.support.callers import caller
@@ -160,8 +161,7 @@ def test_change_waits_for_uncommitted_dispatch(end):
 @requires_row_locks
 def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
     """The conflicting job is reported as busy, and the other jobs are moved."""
-    for module in (change_module, dedup_takeover):
-        monkeypatch.setattr(module, "RETRY_SECONDS", 0.2)
+    monkeypatch.setattr(batching, "RETRY_SECONDS", 0.2)
     job, other = dispatch("default").job, JobFactory()
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}
     with caller() as rival, caller(**options) as changer:
@@ -177,7 +177,7 @@ def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
 
 @requires_row_locks
 def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
-    monkeypatch.setattr(change_module, "RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(batching, "RETRY_SECONDS", 0.0)
     job = JobFactory()
     write = f"UPDATE {connection.ops.quote_name('leasequeue_job')}"
     with failing_statements(lock_timeout_error, match=write, times=99) as refused:

@@ -223,7 +223,7 @@ def test_retry_waits_for_uncommitted_dispatch(end):
 
 @requires_row_locks
 def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
-    monkeypatch.setattr(dedup_takeover, "RETRY_SECONDS", 0.2)
+    monkeypatch.setattr(batching, "RETRY_SECONDS", 0.2)
     job, other = create_job_with_released_dedup_id(), JobFactory(failed=True)
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}
     with caller() as rival, caller(**options) as retrier:
@@ -332,7 +332,7 @@ def test_transient_error_is_retried(match):
 
 
 def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
-    monkeypatch.setattr(dedup_takeover, "RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(batching, "RETRY_SECONDS", 0.0)
     if connection.vendor == "sqlite":
         pytest.skip("SQLite has no row locks")
     job = create_job_with_released_dedup_id()

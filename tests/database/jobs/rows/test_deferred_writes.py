@@ -212,7 +212,7 @@ def test_captured_on_commit_callbacks_write_in_order(
 def test_failed_cancel_request_is_not_reported_as_requested(
     monkeypatch,
 ):
-    monkeypatch.setattr("django_leasequeue.jobs.actions.cancel.RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("django_leasequeue.jobs.rows.batching.RETRY_SECONDS", 0.0)
     job, _ = create_running_job()
     with (
         failing_statements(OperationalError("lost"), match="COALESCE"),
