@@ -25,6 +25,7 @@ from django_leasequeue.exceptions import (
     WaitTimeout,
 )
 from django_leasequeue.jobs import expiry
+from django_leasequeue.jobs.errors.error_list import get_last_entry
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.jobs.rows.identity import same_job_filter
 from django_leasequeue.private_api.querysets import is_sliced
@@ -205,8 +206,7 @@ def _poll_once(check: Callable[[], bool], rows: QuerySet[Job]) -> bool:
 
 
 def _build_job_failed_error(job: Job) -> JobFailed:
-    errors = job.errors if isinstance(job.errors, list) else []
-    last = errors[-1] if errors and isinstance(errors[-1], dict) else {}
+    last = get_last_entry(job.errors)
     return JobFailed(
         job.pk,
         last.get("exception_class", ""),

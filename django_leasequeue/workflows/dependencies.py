@@ -13,7 +13,7 @@ time it gets the lock, the dispatch has committed, so it sees B.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -267,6 +267,14 @@ def prepare_job_deletion(rows: QuerySet[Job], ids: list[int]) -> set[int]:
 
 
 # Reading dependencies
+
+
+def get_unfinished_ids(rows: QuerySet[Job], ids: Collection[int]) -> set[int]:
+    """Return the jobs among `ids` that are pending or running."""
+    if not ids:
+        return set()
+    jobs = db.filter_by_ids(rows, ids, status__in=UNFINISHED_STATUSES)
+    return set(jobs.order_by().values_list("pk", flat=True))
 
 
 def get_awaited_ids_and_groups(

@@ -37,7 +37,6 @@ from django_leasequeue.workflows import dependencies, removed_members
 from django_leasequeue.workflows.dependencies import (
     PLACEHOLDER_GROUP_LABEL,
     REMOVED_STATUS,
-    UNFINISHED_STATUSES,
 )
 
 if TYPE_CHECKING:
@@ -189,10 +188,7 @@ def _filter_keys_by_finished_job(
 ) -> set[Key]:
     """Given (key, job id) pairs, return the keys whose job is neither pending nor running."""
     newest = dict(pairs)
-    unfinished_jobs = db.filter_by_ids(
-        rows, newest.values(), status__in=UNFINISHED_STATUSES
-    ).order_by()
-    unfinished = set(unfinished_jobs.values_list("pk", flat=True))
+    unfinished = dependencies.get_unfinished_ids(rows, newest.values())
     return {key for key, pk in newest.items() if pk not in unfinished}
 
 

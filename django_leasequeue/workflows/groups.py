@@ -115,9 +115,9 @@ def unblock_jobs_with_finished_dependencies(
     still_unfinished = db.retry_transient(
         rows.db,
         RETRY_SECONDS,
-        _get_unfinished_job_ids,
+        dependencies.get_unfinished_ids,
         rows,
-        state.unfinished_job_by_group,
+        state.unfinished_job_by_group.values(),
     )
     for group in groups:
         if state.unfinished_job_by_group.get(group) not in still_unfinished:
@@ -185,15 +185,6 @@ def _select_awaited_group_labels(using: str, after: str) -> list[str]:
             [after],
         )
         return [awaited_label for (awaited_label,) in cursor.fetchall()]
-
-
-def _get_unfinished_job_ids(
-    rows: QuerySet[Job], ids_by_group: dict[str, int]
-) -> set[int]:
-    if not ids_by_group:
-        return set()
-    jobs = db.filter_by_ids(rows, ids_by_group.values(), status__in=UNFINISHED_STATUSES)
-    return set(jobs.order_by().values_list("pk", flat=True))
 
 
 def _start_jobs_waiting_for_group(

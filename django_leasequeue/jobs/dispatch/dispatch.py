@@ -6,7 +6,6 @@ Dispatches with dedup ids are handled in dedup_pass.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -51,13 +50,8 @@ def dispatch(rows: QuerySet[Job], prepared: PreparedJob) -> JobAndOutcome:
     other than the dedup constraint is violated, for example when the id sequence is
     behind after a restore.
     """
-    store = partial(
-        _store_jobs, rows, [prepared], is_single_row=prepared.needs_only_insert
-    )
-    [result] = (
-        _store_jobs_and_notify(rows, [prepared], store)
-        if _has_dispatch_listeners()
-        else store()
+    [result] = _store_jobs_and_notify(
+        rows, [prepared], is_single_row=prepared.needs_only_insert
     )
     return result
 
@@ -70,12 +64,7 @@ def dispatch_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[JobAndO
     """
     if not batch:
         return []
-    store = partial(_store_jobs, rows, batch, is_single_row=False)
-    return (
-        _store_jobs_and_notify(rows, batch, store)
-        if _has_dispatch_listeners()
-        else store()
-    )
+    return _store_jobs_and_notify(rows, batch, is_single_row=False)
 
 
 def can_dispatch_as_series(series: JobSeries) -> bool:
@@ -154,11 +143,12 @@ def _has_dispatch_listeners() -> bool:
 
 
 def _store_jobs_and_notify(
-    rows: QuerySet[Job],
-    batch: list[PreparedJob],
-    store: Callable[[], list[JobAndOutcome]],
+    rows: QuerySet[Job], batch: list[PreparedJob], *, is_single_row: bool
 ) -> list[JobAndOutcome]:
-    """Call `store()` in a tracing span, then log and signal the new jobs after the commit."""
+    """Store the jobs in a tracing span, then log and signal the new ones after the commit."""
+    store = partial(_store_jobs, rows, batch, is_single_row=is_single_row)
+    if not _has_dispatch_listeners():
+        return store()
     results = conf.tracer.trace_dispatch(batch, store) if conf.tracing else store()
     by_origin: dict[str | None, list[Job]] = {}
     for prepared, (job, outcome) in zip(batch, results, strict=True):

@@ -22,6 +22,7 @@ from django.db.models import Q, QuerySet
 from django_leasequeue import db
 from django_leasequeue.db.expressions import TextAfterLast
 from django_leasequeue.fields import decode_json_column
+from django_leasequeue.jobs.errors.error_list import get_last_entry
 from django_leasequeue.jobs.errors.error_places import (
     GROUP_CLASS_PATHS,
     Place,
@@ -158,8 +159,7 @@ def _decode_last_entry(text: str) -> dict[str, Any]:
     entries = decode_json_column(
         end if end.startswith("[") else f"[{_ENTRY_START}{end}"
     )
-    last = entries[-1] if isinstance(entries, list) and entries else None
-    return last if isinstance(last, dict) else {}
+    return get_last_entry(entries)
 
 
 def _awaits_retry(row: Any, entry: dict[str, Any]) -> bool:

@@ -19,6 +19,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db
 from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.jobs.errors.error_list import get_last_entry
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.jobs.why.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.why.sentences import Sentence
@@ -130,6 +131,11 @@ class Cause:
         """Return the cause as a JSON-serializable dict, with times in ISO 8601 format."""
         data = serialize_datetimes(self.data)
         return {"kind": self.kind.value, "sentence": str(self), "data": data}
+
+
+def build_cause_at(kind: CauseKind, sentence: str, at: datetime) -> Cause:
+    """Return a Cause whose only detail is a time, which the sentence names as %(at)s."""
+    return Cause(kind, sentence % {"at": format_local_time(at)}, {"at": at})
 
 
 class AvailableWorker(NamedTuple):
@@ -325,8 +331,7 @@ def get_last_error(errors: object) -> dict[str, Any]:
     """Return the exception class, message and time of the latest error, with "" for
     missing values.
     """
-    last = errors[-1] if isinstance(errors, list) and errors else None
-    last = last if isinstance(last, dict) else {}
+    last = get_last_entry(errors)
     names = ("exception_class", "message", "at")
     return {
         name: value if isinstance(value := last.get(name), str) else ""
@@ -439,13 +444,7 @@ def _explain_cancel_request(diagnostics: JobDiagnostics) -> list[Cause]:
         "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
         "Otherwise it runs to completion, and is cancelled unless it succeeds."
     )
-    return [
-        Cause(
-            CauseKind.CANCEL_REQUESTED,
-            sentence % {"at": format_local_time(at)},
-            {"at": at},
-        )
-    ]
+    return [build_cause_at(CauseKind.CANCEL_REQUESTED, sentence, at)]
 
 
 # Causes for jobs that no worker can claim

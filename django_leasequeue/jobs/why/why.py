@@ -29,6 +29,7 @@ from django_leasequeue.jobs.why.causes import (
     Cause,
     CauseKind,
     JobDiagnostics,
+    build_cause_at,
     explain_finished_job,
     explain_missing_worker,
     explain_running_job,
@@ -235,11 +236,8 @@ def _explain_expired_job(job: Job) -> Cause:
     sentence = _(
         "It expired at %(at)s and can't start any more. A worker will mark it as cancelled."
     )
-    at = job.expires_at
-    assert at is not None
-    return Cause(
-        CauseKind.EXPIRED, sentence % {"at": format_local_time(at)}, {"at": at}
-    )
+    assert job.expires_at is not None
+    return build_cause_at(CauseKind.EXPIRED, sentence, job.expires_at)
 
 
 def _explain_upcoming_expiry(job: Job) -> list[Cause]:
@@ -247,13 +245,7 @@ def _explain_upcoming_expiry(job: Job) -> list[Cause]:
     if at is None or job.started_at is not None:
         return []
     sentence = _("It expires at %(at)s unless it has started by then.")
-    return [
-        Cause(
-            CauseKind.EXPIRES_LATER,
-            sentence % {"at": format_local_time(at)},
-            {"at": at},
-        )
-    ]
+    return [build_cause_at(CauseKind.EXPIRES_LATER, sentence, at)]
 
 
 def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
