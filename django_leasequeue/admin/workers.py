@@ -10,7 +10,6 @@ from django.utils.html import escape
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     AdminUrlBuilder,
@@ -21,6 +20,7 @@ from django_leasequeue.admin.job_list.job_filters import ExactValueFilter
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_worker_state
 from django_leasequeue.monitoring import WorkerFigures
+from django_leasequeue.monitoring.current import scan_running_jobs
 from django_leasequeue.queues.queue_selection import worker_serves_queue
 from django_leasequeue.queues.thread_usage import ThreadUsage, format_thread_usage
 from django_leasequeue.queues.timed_workers import TimedWorkerStatus, get_timed_workers
@@ -178,12 +178,9 @@ class WorkerAdmin(ReadOnlyAdmin):
             Job, status__exact=Status.RUNNING, worker=worker.name
         ):
             rows = Job.objects.using(router.db_for_write(Job))
-            running = rows.filter(
-                status=Status.RUNNING,
-                processing_until__isnull=False,
-                worker=worker.name,
-            ).order_by("processing_until", "id")
-            running = db.force_index(running, "leasequeue_lease")
+            running = scan_running_jobs(
+                rows, processing_until__isnull=False, worker=worker.name
+            )
             jobs = list(running.values_list("pk", "task", "queue", "last_attempted_at"))
             now = worker.read_at
             jobs.sort(key=lambda job: (job[3] or now, job[0]))

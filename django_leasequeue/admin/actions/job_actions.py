@@ -42,7 +42,6 @@ from django_leasequeue.admin.actions.action_descriptions import (
 )
 from django_leasequeue.admin.actions.change_form import JobChangeForm
 from django_leasequeue.admin.base import (
-    BREADCRUMBS_USE_LIST_MARKUP,
     AnnotatedJob,
     ReadOnlyAdmin,
     get_admin_user_label,
@@ -353,12 +352,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
         order += sorted(status_counts.keys() - set(order))
         unknown = _("not changed: its status is from a newer release")
         context = {
-            **self.admin_site.each_context(request),
-            "title": job_action.title,
+            **self.get_page_context(request, job_action.title),
             "subtitle": subtitle,
-            "opts": self.opts,
             "crumbs": self._get_breadcrumbs(subtitle),
-            "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
             "label": job_action.label,
             "rows": [
                 {
@@ -390,7 +386,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 request, job_action, changeable_ids, subtitle
             ),
         }
-        request.current_app = self.admin_site.name
         return TemplateResponse(request, "admin/leasequeue/job/confirm.html", context)
 
     def _get_extra_confirmation_context(

@@ -25,7 +25,6 @@ from django.utils.translation import gettext_lazy
 from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
-    BREADCRUMBS_USE_LIST_MARKUP,
     AdminUrlBuilder,
     ReadOnlyAdmin,
     user_has_perm,
@@ -100,13 +99,8 @@ class DashboardAdmin(ReadOnlyAdmin):
             "url": reverse(f"{self.admin_site.name}:{DASHBOARD_URL_NAME}")
         }
         if not is_region:
-            context |= {
-                **self.admin_site.each_context(request),
-                "title": _("Dashboard"),
-                "opts": self.opts,
-                "refresh_seconds": REFRESH_INTERVAL_SECONDS,
-                "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
-            }
+            context |= self.get_page_context(request, _("Dashboard"))
+            context["refresh_seconds"] = REFRESH_INTERVAL_SECONDS
         status = HTTPStatus.OK
         try:
             using = router.db_for_write(Job)

@@ -155,14 +155,9 @@ def render_pause_reason_page(
 
     The page posts a PauseDetailsForm to the same URL, with `fields` as hidden inputs.
     """
-    request.current_app = model_admin.admin_site.name
+    title = _("Pause a queue") if len(names) == 1 else _("Pause the selected queues")
     context = {
-        **model_admin.admin_site.each_context(request),
-        "title": _("Pause a queue")
-        if len(names) == 1
-        else _("Pause the selected queues"),
-        "opts": model_admin.opts,
-        "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
+        **model_admin.get_page_context(request, str(title)),
         "names": names,
         "hidden_fields": fields,
         "form": PauseDetailsForm(),
