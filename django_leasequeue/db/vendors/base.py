@@ -143,8 +143,7 @@ class BaseJobStatements(ABC):
 
     def index_hint(self, index: str) -> str:
         """Return the hint that follows a table's name to choose its index. PostgreSQL has none."""
-        hints = {"mysql": f"FORCE INDEX ({index})", "sqlite": f"INDEXED BY {index}"}
-        return hints.get(self.connection.vendor, "")
+        return ""
 
     @abstractmethod
     def seconds_until_sql(self, time_sql: str) -> str:

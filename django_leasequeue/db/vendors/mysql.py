@@ -58,6 +58,9 @@ class MySQLStatements(BaseJobStatements):
         # is compared.
         return f"blocked = {Blocked.NOT_BLOCKED_WITH_LIMITS if limited else Blocked.NO}"
 
+    def index_hint(self, index: str) -> str:
+        return f"FORCE INDEX ({index})"
+
     def seconds_until_sql(self, time_sql: str) -> str:
         return _seconds_until_sql(time_sql)
 

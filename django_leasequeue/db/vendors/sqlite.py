@@ -57,6 +57,9 @@ class SQLiteStatements(BaseJobStatements):
         index = "leasequeue_limited" if limited else "leasequeue_claim"
         return f"{self.table} INDEXED BY {index}"
 
+    def index_hint(self, index: str) -> str:
+        return f"INDEXED BY {index}"
+
     def seconds_until_sql(self, time_sql: str) -> str:
         return _seconds_until_sql(f"JULIANDAY({time_sql})")
 
