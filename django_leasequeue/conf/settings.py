@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from importlib import import_module
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from django.conf import settings as django_settings
 from django.core.exceptions import ImproperlyConfigured
@@ -44,8 +44,7 @@ class Setting(Protocol):
     def parse(self, setting_path: str, value: Any) -> Any: ...
 
 
-@dataclass(frozen=True, slots=True)
-class DurationSetting:
+class DurationSetting(NamedTuple):
     """A setting given in seconds or as a timedelta, and parsed to float seconds."""
 
     default: float
@@ -60,8 +59,7 @@ class DurationSetting:
             raise InvalidSetting("E004", str(error)) from error
 
 
-@dataclass(frozen=True, slots=True)
-class TimeLimitSetting:
+class TimeLimitSetting(NamedTuple):
     """A positive duration of at least `minimum` seconds, or None for no limit."""
 
     default: float | None = None
@@ -79,8 +77,7 @@ class TimeLimitSetting:
         return limit
 
 
-@dataclass(frozen=True, slots=True)
-class IntegerSetting:
+class IntegerSetting(NamedTuple):
     """An integer setting between `minimum` and `maximum`."""
 
     default: int
@@ -100,8 +97,7 @@ class IntegerSetting:
         return value
 
 
-@dataclass(frozen=True, slots=True)
-class OptionalIntegerSetting:
+class OptionalIntegerSetting(NamedTuple):
     """An integer setting that can be None for no limit."""
 
     minimum: int
@@ -115,8 +111,7 @@ class OptionalIntegerSetting:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class RateSetting:
+class RateSetting(NamedTuple):
     """A rate such as {"limit": 100, "per": 60}, a list of rates, or None.
 
     Rates are parsed to (limit, seconds) pairs.
@@ -153,8 +148,7 @@ class RateSetting:
         return tuple(parsed_rates)
 
 
-@dataclass(frozen=True, slots=True)
-class ImmediateSetting:
+class ImmediateSetting(NamedTuple):
     """The IMMEDIATE setting: True, False or "eager"."""
 
     default: bool = False
@@ -166,8 +160,7 @@ class ImmediateSetting:
         return value
 
 
-@dataclass(frozen=True, slots=True)
-class PoolModeSetting:
+class PoolModeSetting(NamedTuple):
     """The POOL_MODE setting, parsed to a dict of modes by database alias."""
 
     default: None = None
@@ -185,8 +178,7 @@ class PoolModeSetting:
         return modes
 
 
-@dataclass(frozen=True, slots=True)
-class BooleanSetting:
+class BooleanSetting(NamedTuple):
     """A setting that must be True or False."""
 
     default: bool
@@ -200,8 +192,7 @@ class BooleanSetting:
         return value
 
 
-@dataclass(frozen=True, slots=True)
-class TracingSetting:
+class TracingSetting(NamedTuple):
     """A boolean setting that can only be True if OpenTelemetry is installed."""
 
     default: bool = False
@@ -217,8 +208,7 @@ class TracingSetting:
         return value
 
 
-@dataclass(frozen=True, slots=True)
-class BackoffSetting:
+class BackoffSetting(NamedTuple):
     """A setting that is a strategy from `django_leasequeue.backoff`, or a callable."""
 
     default: backoff.Backoff
@@ -231,8 +221,7 @@ class BackoffSetting:
         return value
 
 
-@dataclass(frozen=True, slots=True)
-class DottedNamesSetting:
+class DottedNamesSetting(NamedTuple):
     """A setting that is a list of dotted names, such as module paths."""
 
     # How error messages refer to one item and to several items.
@@ -282,8 +271,7 @@ class RetentionRule:
 RetentionRules = dict[Status, RetentionRule]
 
 
-@dataclass(frozen=True, slots=True)
-class RetentionSetting:
+class RetentionSetting(NamedTuple):
     """The RETENTION setting, parsed to a RetentionRule for each status that it specifies."""
 
     default: RetentionRules
@@ -300,8 +288,7 @@ class RetentionSetting:
             raise InvalidSetting("E004", str(error)) from error
 
 
-@dataclass(frozen=True, slots=True)
-class CustomSetting:
+class CustomSetting(NamedTuple):
     """A setting that another app has added with extensions.add_setting()."""
 
     default: Any
