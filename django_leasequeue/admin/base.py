@@ -4,10 +4,10 @@ Rows are read-only by default. The job list counts only a limited number of rows
 cost does not grow with the table.
 """
 
+import contextlib
 import logging
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import urlencode
 
 import django
 from django.contrib import admin
@@ -15,6 +15,7 @@ from django.contrib.admin.helpers import ActionForm
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import flatten_fieldsets, quote
 from django.contrib.admin.views.main import ChangeList
+from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db import DatabaseError, router
 from django.db.models import Model, QuerySet
@@ -27,6 +28,7 @@ from django.utils.text import capfirst
 from django_leasequeue.admin.bidi_responses import escape_bidi_in_responses
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.models import Job, Queue, Schedule, Worker
+from django_leasequeue.tasks import registry
 from django_leasequeue.utils.bidi import escape_bidi_controls, has_bidi_controls
 
 # Maximum rows in the job list. That is 100 pages, and the last still loads in milliseconds.
@@ -194,6 +196,24 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             "crumbs": [{"label": label, "url": url} for label, url in crumbs],
         }
 
+    def _url(self, name: str, /, *args: Any, **query: Any) -> str:
+        return get_admin_url(self.admin_site.name, name, *args, **query)
+
+    def _get_breadcrumbs(self, job: Job | None = None) -> list[tuple[str, str]]:
+        """Return the `crumbs` of the job list, and of a job's page."""
+        label = capfirst(str(self.opts.verbose_name_plural))
+        page = [] if job is None else [(str(job), self._url("job_change", job.pk))]
+        return [(label, self._url("job_changelist")), *page]
+
+    def _check_access(
+        self, request: HttpRequest, obj: Any = None, also: str | None = None
+    ) -> None:
+        """Raise PermissionDenied without the view permission, or has_<also>_permission()."""
+        if not self.has_view_permission(request, obj) or (
+            also and not getattr(self, f"has_{also}_permission")(request)
+        ):
+            raise PermissionDenied
+
     def change_each(
         self,
         request: HttpRequest,
@@ -228,33 +248,42 @@ class AdminUrlBuilder:
 
     def changelist_url(self, model: type[Model], **query: Any) -> str:
         """Return the URL of a model's change list, filtered by `query`."""
-        if model not in self._viewable_models:
-            return ""
-        url = reverse(
-            f"{self._site_name}:leasequeue_{model._meta.model_name}_changelist"
-        )
-        return f"{url}?{urlencode(query)}" if query else url
+        return self._url(model, "changelist", **query)
 
     def task_list_url(self, **query: Any) -> str:
         """Return the URL of the list of tasks."""
-        return self._job_page_url("tasks", query)
+        return self._url(Job, "tasks", **query)
 
     def task_url(self, name: str) -> str:
         """Return the URL of a task's page."""
-        return self._job_page_url("task", {"name": name})
-
-    def _job_page_url(self, page: str, query: dict[str, Any]) -> str:
-        if Job not in self._viewable_models:
-            return ""
-        url = reverse(f"{self._site_name}:leasequeue_job_{page}")
-        return f"{url}?{urlencode(query)}" if query else url
+        return self._url(Job, "task", name=name)
 
     def change_url(self, model: type[Model], pk: Any) -> str:
         """Return the URL of an object's change page."""
+        return self._url(model, "change", quote(pk))
+
+    def _url(self, model: type[Model], page: str, /, *args: Any, **query: Any) -> str:
         if model not in self._viewable_models:
             return ""
-        name = f"{self._site_name}:leasequeue_{model._meta.model_name}_change"
-        return reverse(name, args=[quote(pk)])
+        name = f"{model._meta.model_name}_{page}"
+        return get_admin_url(self._site_name, name, *args, **query)
+
+
+def get_admin_url(site: str, name: str, /, *args: Any, **query: Any) -> str:
+    """Return the URL named "leasequeue_<name>" on the admin site named `site`."""
+    return reverse(f"{site}:leasequeue_{name}", args=args, query=query)
+
+
+def get_job_table() -> QuerySet[Job]:
+    """Return all jobs of the primary database, whatever get_queryset() includes."""
+    return Job.objects.using(router.db_for_write(Job))
+
+
+def discover_tasks() -> None:
+    """Import the task modules, which a web process may not have imported yet."""
+    # Ignore task modules that fail to import. The system checks report them.
+    with contextlib.suppress(Exception):
+        registry.autodiscover()
 
 
 def get_admin_user_label(request: HttpRequest) -> str:

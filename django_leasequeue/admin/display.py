@@ -36,12 +36,14 @@ def make_field_display(
 
     The function returns `formatter(value)`, or a dash if the value is None.
     """
+    return make_row_display(
+        model, name, lambda row: or_dash(formatter, getattr(row, name))
+    )
 
-    def render(row: Model) -> Any:
-        value = getattr(row, name)
-        return EMPTY_VALUE_DISPLAY if value is None else formatter(value)
 
-    return make_row_display(model, name, render)
+def or_dash(formatter: Callable[[Any], Any], value: Any) -> Any:
+    """Return `formatter(value)`, or a dash if the value is None."""
+    return EMPTY_VALUE_DISPLAY if value is None else formatter(value)
 
 
 def make_field_displays(
@@ -195,12 +197,14 @@ def get_schedule_state_label(state: str) -> Any:
 
 def render_age(since: datetime, now: datetime) -> str:
     """Render the time elapsed from `since` to `now`, with the exact time as a tooltip."""
-    return format_html(
-        '<time datetime="{}" title="{}">{}</time>',
-        since.isoformat(),
-        format_local_time(since),
-        format_duration((now - since).total_seconds()),
-    )
+    age = format_duration((now - since).total_seconds())
+    return render_time_tag(since, age, format_local_time(since))
+
+
+def render_time_tag(at: datetime, text: str, title: str) -> str:
+    """Render text about a time, with `title` as a tooltip."""
+    html = '<time datetime="{}" title="{}">{}</time>'
+    return format_html(html, at.isoformat(), title, text)
 
 
 def render_json(value: Any) -> str:

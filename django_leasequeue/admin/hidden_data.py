@@ -46,19 +46,7 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     """
     job.user_can_view_data = can_view_data
     if can_view_data:
-        job.redaction = registry.get_redaction(
-            registry.find(job.task), job.args, job.kwargs
-        )
-        if job.redaction is not None:
-            _set_attributes(
-                job,
-                job.redaction.redact_columns(
-                    {
-                        name: getattr(job, name)
-                        for name in (*SENSITIVE_JOB_FIELDS, "progress")
-                    }
-                ),
-            )
+        _redact(job, (*SENSITIVE_JOB_FIELDS, "progress"))
         return
     _set_attributes(
         job,
@@ -90,17 +78,16 @@ def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
             schedule, dict.fromkeys(HIDDEN_SCHEDULE_FIELDS, REDACTED_PLACEHOLDER)
         )
         return
-    argument_fields = ("args", "kwargs")
-    task = registry.find(schedule.task)
-    redaction = registry.get_redaction(task, schedule.args, schedule.kwargs)
-    _set_attributes(schedule, {"redaction": redaction})
+    _redact(schedule, ("args", "kwargs"))
+
+
+def _redact(row: Job | Schedule, names: tuple[str, ...]) -> None:
+    """Set `redaction` on the row, and apply it to these fields."""
+    redaction = registry.get_redaction(registry.find(row.task), row.args, row.kwargs)
+    _set_attributes(row, {"redaction": redaction})
     if redaction is not None:
-        _set_attributes(
-            schedule,
-            redaction.redact_columns(
-                {name: getattr(schedule, name) for name in argument_fields}
-            ),
-        )
+        values = {name: getattr(row, name) for name in names}
+        _set_attributes(row, redaction.redact_columns(values))
 
 
 def explain_hidden_values(row: Job | Schedule, fieldset: Any) -> Any:

@@ -1,15 +1,14 @@
 """Render the sentences of why() and of the timeline, with links to the things they name."""
 
 from typing import Any
-from urllib.parse import urlencode
 
 from django.contrib.admin.utils import quote
-from django.urls import NoReverseMatch, reverse
+from django.urls import NoReverseMatch
 from django.utils.html import escape, format_html_join
 from django.utils.safestring import mark_safe
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import AnnotatedJob
+from django_leasequeue.admin.base import AnnotatedJob, get_admin_url
 from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.models import Job, Queue, Worker
 
@@ -73,12 +72,12 @@ def render_worker_name(name: str, job: AnnotatedJob) -> str:
 
 def get_group_url(label: str, site: str) -> str:
     """Return the URL of a group's page."""
-    return f"{reverse(f'{site}:leasequeue_group')}?{urlencode({'label': label})}"
+    return get_admin_url(site, "group", label=label)
 
 
 def get_change_url(site: str, model_name: str, pk: Any) -> str:
     """Return the URL of an object's page, or "" if the site doesn't have its model."""
     try:
-        return reverse(f"{site}:leasequeue_{model_name}_change", args=[quote(pk)])
+        return get_admin_url(site, f"{model_name}_change", quote(pk))
     except NoReverseMatch:
         return ""

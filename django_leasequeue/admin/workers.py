@@ -11,10 +11,7 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import (
-    AdminUrlBuilder,
-    ReadOnlyAdmin,
-)
+from django_leasequeue.admin.base import AdminUrlBuilder, ReadOnlyAdmin, get_job_table
 from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.job_list.job_filters import ExactValueFilter
 from django_leasequeue.models import Job, Worker
@@ -177,9 +174,8 @@ class WorkerAdmin(ReadOnlyAdmin):
         if url := urls.changelist_url(
             Job, status__exact=Status.RUNNING, worker=worker.name
         ):
-            rows = Job.objects.using(router.db_for_write(Job))
             running = scan_running_jobs(
-                rows, processing_until__isnull=False, worker=worker.name
+                get_job_table(), processing_until__isnull=False, worker=worker.name
             )
             jobs = list(running.values_list("pk", "task", "queue", "last_attempted_at"))
             now = worker.read_at

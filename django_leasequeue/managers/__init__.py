@@ -42,10 +42,7 @@ from django_leasequeue.jobs.why import causes
 from django_leasequeue.managers import base
 from django_leasequeue.managers.base import alters_data, queryset_only
 from django_leasequeue.managers.worker_methods import WorkerQuerySetMethods
-from django_leasequeue.private_api.querysets import (
-    get_set_operation,
-    is_sliced,
-)
+from django_leasequeue.private_api.querysets import get_set_operation, is_sliced
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry

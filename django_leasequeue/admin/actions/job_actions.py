@@ -5,9 +5,8 @@ result. The confirmation form contains the job ids, so only the confirmed jobs a
 changed. `action_descriptions` defines the individual actions.
 """
 
-import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
@@ -15,18 +14,11 @@ from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.views.main import SEARCH_VAR
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.db import DatabaseError, connections, router
 from django.db.models import QuerySet
-from django.http import (
-    HttpRequest,
-    HttpResponse,
-    HttpResponseRedirect,
-    QueryDict,
-)
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import TemplateResponse
-from django.urls import reverse
-from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
@@ -45,6 +37,7 @@ from django_leasequeue.admin.base import (
     AnnotatedJob,
     ReadOnlyAdmin,
     get_admin_user_label,
+    logger,
     user_has_perm,
 )
 from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
@@ -59,7 +52,6 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.workflows import followers
 
-logger = logging.getLogger("django_leasequeue.admin")
 # Maximum number of jobs that one action changes. It equals the size limit of the job list.
 MAX_JOBS_PER_ACTION = 10_000
 # Maximum number of entries in a summary: job ids in a result message, or rows in the
@@ -240,10 +232,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return [
             {
                 "label": job_action.label,
-                "url": reverse(
-                    f"{self.admin_site.name}:leasequeue_job_{job_action.name}",
-                    args=[job.pk],
-                ),
+                "url": self._url(f"job_{job_action.name}", job.pk),
             }
             for job_action in self.verbs
             if job.status in job_action.action.allowed_statuses
@@ -257,16 +246,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Confirm (GET) or run (POST) an action on a single job."""
         job_action = next(action for action in self.verbs if action.name == verb)
         job = self.get_object(request, str(pk))
-        if not (
-            self.has_view_permission(request, job)
-            and self._has_action_permission(request, job_action)
-        ):
-            raise PermissionDenied
-        site = self.admin_site.name
+        self._check_access(request, job, also=verb)
         if job is None:
             self._show_result_messages(request, job_action, {"gone": {pk: None}})
-            return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
-        back_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
+            return HttpResponseRedirect(self._url("job_changelist"))
+        back_url = self._url("job_change", pk)
         data = request.POST if request.method == "POST" else None
         form = self._get_action_form(request, job_action, [pk], data, job)
         if data is None or not self._validate_action_form(request, form):
@@ -282,7 +266,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 ),
             )
         if pk in self._run_action(request, job_action, [pk], form).get("removed", ()):
-            back_url = reverse(f"{site}:leasequeue_job_changelist")
+            back_url = self._url("job_changelist")
         return HttpResponseRedirect(back_url)
 
     # --- Confirming, running and reporting an action
@@ -338,23 +322,21 @@ class JobActionsAdmin(ReadOnlyAdmin):
           match.
         """
         status_counts = Counter(job.status for job in jobs_by_id.values())
-        task_counts = Counter(
-            (job.task, job.queue)
-            for job in jobs_by_id.values()
-            if job.status in job_action.action.allowed_statuses
-        ).most_common()
         changeable_ids = [
             pk
             for pk, job in jobs_by_id.items()
             if job.status in job_action.action.allowed_statuses
         ]
+        task_counts = Counter(
+            (jobs_by_id[pk].task, jobs_by_id[pk].queue) for pk in changeable_ids
+        ).most_common()
         order = [*(value for value in Status.values if value in status_counts)]
         order += sorted(status_counts.keys() - set(order))
         unknown = _("not changed: its status is from a newer release")
+        crumbs = self._get_breadcrumbs(subtitle)
         context = {
-            **self.get_page_context(request, job_action.title),
+            **self.get_page_context(request, job_action.title, *crumbs),
             "subtitle": subtitle,
-            "crumbs": self._get_breadcrumbs(subtitle),
             "label": job_action.label,
             "rows": [
                 {
@@ -397,14 +379,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
     ) -> dict[str, Any]:
         """Return more context for confirming an action. `job` is None in the change list."""
         return {}
-
-    def _get_breadcrumbs(self, job: Job | None) -> Iterator[dict[str, Any]]:
-        site = self.admin_site.name
-        label = capfirst(self.opts.verbose_name_plural)
-        yield {"url": reverse(f"{site}:leasequeue_job_changelist"), "label": label}
-        if job is not None:
-            url = reverse(f"{site}:leasequeue_job_change", args=[job.pk])
-            yield {"url": url, "label": str(job)}
 
     def _run_action(
         self,

@@ -4,7 +4,7 @@ A template draws the charts as SVG. They need no JavaScript, and get their colou
 CSS.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -72,10 +72,7 @@ def build_chart_context(
         "height": HEIGHT,
         "left": LEFT_MARGIN,
         "right": WIDTH - RIGHT_MARGIN,
-        "panels": [
-            _build_panel_context(*panel, bars, bar_width)
-            for panel in CHART_PANEL_LAYOUTS
-        ],
+        "panels": [_build_panel_context(*panel, bars) for panel in CHART_PANEL_LAYOUTS],
         "labels": [
             {
                 "x": format_coord(LEFT_MARGIN + n * bar_width),
@@ -135,43 +132,51 @@ def _render_count_link(
 
 
 def _build_panel_context(
-    name: str, top: int, height: int, bars: list[Bar], bar_width: float
+    name: str, top: int, height: int, bars: list[Bar]
 ) -> dict[str, Any]:
     """Return the template context for one panel of a chart."""
+    counts = [getattr(bar, name) for bar in bars]
     # Plot dispatched jobs on the same scale as succeeded ones, to show whether workers keep up.
     dispatched = [bar.dispatched for bar in bars] if name == "succeeded" else []
-    axis_max = round_up_axis_max(
-        max([*(getattr(bar, name) for bar in bars), *filter(None, dispatched)])
-    )
+    axis_max = round_up_axis_max(max([*counts, *filter(None, dispatched)]))
     labels = {"succeeded": _("Succeeded"), "failed": _("Failed")}
     return {
         "name": name,
         "label": labels[name],
+        "axis_max": abbreviate_number(axis_max),
+        **draw_panel(counts, dispatched, axis_max, (LEFT_MARGIN, top, height)),
+    }
+
+
+def draw_panel(
+    bars: Sequence[float | None],
+    line: Sequence[float | None],
+    axis_max: float,
+    layout: tuple[int, int, int],
+) -> dict[str, Any]:
+    """Return a panel's position and SVG paths. `layout` is its left edge, top and height."""
+    left, top, height = layout
+    width, bottom = (WIDTH - left - RIGHT_MARGIN) / len(bars), top + height
+    return {
         "top": top,
         "height": height,
-        "bottom": top + height,
-        "axis_max": abbreviate_number(axis_max),
+        "bottom": bottom,
         "line": "".join(
-            f"{'L' if n and dispatched[n - 1] is not None else 'M'}"
-            f"{format_coord(LEFT_MARGIN + n * bar_width)} "
-            f"{format_coord(top + height - height * count / axis_max)}h{format_coord(bar_width)}"
-            for n, count in enumerate(dispatched)
-            if count is not None
+            f"{'L' if n and line[n - 1] is not None else 'M'}"
+            f"{format_coord(left + n * width)} "
+            f"{format_coord(bottom - height * value / axis_max)}h{format_coord(width)}"
+            for n, value in enumerate(line)
+            if value is not None
         ),
         "path": "".join(
-            build_bar_svg_path(
-                LEFT_MARGIN + n * bar_width,
-                bar_width,
-                top + height,
-                height * count / axis_max,
-            )
-            for n, count in enumerate(getattr(bar, name) for bar in bars)
-            if count
+            _draw_bar(left + n * width, width, bottom, height * value / axis_max)
+            for n, value in enumerate(bars)
+            if value
         ),
     }
 
 
-def build_bar_svg_path(x: float, bar_width: float, bottom: int, height: float) -> str:
+def _draw_bar(x: float, bar_width: float, bottom: int, height: float) -> str:
     """Return the SVG path commands that draw one bar."""
     width = format_coord(bar_width * 0.8)
     bar_height = format_coord(max(MIN_BAR_HEIGHT, height))

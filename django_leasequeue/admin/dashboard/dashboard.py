@@ -4,7 +4,6 @@ The page refreshes its content every few seconds. `monitoring.overview` queries 
 statistics, and the functions here turn them into template context.
 """
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import datetime, timedelta
@@ -17,7 +16,6 @@ from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import Error, router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -27,6 +25,7 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     AdminUrlBuilder,
     ReadOnlyAdmin,
+    logger,
     user_has_perm,
 )
 from django_leasequeue.admin.dashboard.charts import ChartSpec, build_chart_context
@@ -62,13 +61,11 @@ from django_leasequeue.utils.time_formats import (
     format_local_time,
 )
 
-logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between automatic refreshes of the dashboard.
 REFRESH_INTERVAL_SECONDS = 5
 # How far back the dashboard counts failed jobs. If this changes, also update the labels
 # that say "the last hour".
 FAILURE_WINDOW_SECONDS = 3600.0
-DASHBOARD_URL_NAME = "leasequeue_dashboard"
 
 
 class DashboardAdmin(ReadOnlyAdmin):
@@ -80,8 +77,7 @@ class DashboardAdmin(ReadOnlyAdmin):
         With `?region` in the URL, render only the part of the page that is refreshed
         automatically.
         """
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self._check_access(request)
         if request.method == "POST":
             if "ask" in request.POST and user_has_perm(
                 request, "leasequeue.pause_queue"
@@ -90,14 +86,10 @@ class DashboardAdmin(ReadOnlyAdmin):
                 fields = [("verb", "pause"), ("queue", name)]
                 return render_pause_reason_page(self, request, [name], fields)
             self._pause_or_resume_queue(request)
-            return HttpResponseRedirect(
-                reverse(f"{self.admin_site.name}:{DASHBOARD_URL_NAME}")
-            )
+            return HttpResponseRedirect(self._url("dashboard"))
         request.current_app = self.admin_site.name
         is_region = "region" in request.GET
-        context: dict[str, Any] = {
-            "url": reverse(f"{self.admin_site.name}:{DASHBOARD_URL_NAME}")
-        }
+        context: dict[str, Any] = {"url": self._url("dashboard")}
         if not is_region:
             context |= self.get_page_context(request, _("Dashboard"))
             context["refresh_seconds"] = REFRESH_INTERVAL_SECONDS
@@ -171,7 +163,7 @@ def get_overview_context(
     snapshot: Overview, now: datetime, urls: AdminUrlBuilder
 ) -> dict[str, Any]:
     """Return the template context for the dashboard's tiles, charts and tables."""
-    figures = snapshot.figures
+    figures, history = snapshot.figures, snapshot.history
     jobs_by_worker = defaultdict(list)
     for job in snapshot.running:
         jobs_by_worker[job.worker].append(job)
@@ -209,21 +201,13 @@ def get_overview_context(
         "zone": timezone.get_current_timezone_name(),
         "tiles": _build_summary_tiles(snapshot, urls, failed_url()),
         "charts": [
-            build_chart_context(
-                LAST_HOUR_CHART,
-                snapshot.history.hour,
-                urls.changelist_url(Job),
-                snapshot.history.until,
-            ),
-            build_chart_context(
-                LAST_DAY_CHART,
-                snapshot.history.day,
-                urls.changelist_url(Job),
-                snapshot.history.until,
-            ),
+            build_chart_context(spec, bars, urls.changelist_url(Job), history.until)
+            for spec, bars in (
+                (LAST_HOUR_CHART, history.hour),
+                (LAST_DAY_CHART, history.day),
+            )
         ],
-        "counted_until": snapshot.history.until
-        and format_local_time(snapshot.history.until),
+        "counted_until": history.until and format_local_time(history.until),
         "queues": build_queue_rows(figures.queues, figures.database, urls),
         "more_queues": figures.more_queues,
         "workers": workers[:MAX_SHOWN_WORKERS],
@@ -458,15 +442,11 @@ def _build_schedule_row(
         "state": schedule.state,
         "label": display.get_schedule_state_label(schedule.state),
         "paused_by": schedule.paused_by,
-        "next": display.EMPTY_VALUE_DISPLAY
-        if schedule.next_tick is None
-        else format_local_time(schedule.next_tick),
+        "next": display.or_dash(format_local_time, schedule.next_tick),
         "late": format_duration(schedule.late)
         if schedule.is_bad and schedule.late
         else "",
-        "last": display.EMPTY_VALUE_DISPLAY
-        if schedule.last_tick is None
-        else format_local_time(schedule.last_tick),
+        "last": display.or_dash(format_local_time, schedule.last_tick),
         "last_job": "" if schedule.last_job is None else str(schedule.last_job),
         "last_job_url": ""
         if schedule.last_job is None

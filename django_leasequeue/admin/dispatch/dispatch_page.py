@@ -1,9 +1,7 @@
 """The admin pages on which a user chooses a task and starts it by hand."""
 
-import contextlib
 from datetime import timedelta
 from typing import Any
-from urllib.parse import urlencode
 from uuid import UUID
 
 from django.contrib import messages
@@ -12,7 +10,6 @@ from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, router, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_variables
 
@@ -20,6 +17,7 @@ from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     ReadOnlyAdmin,
+    discover_tasks,
     get_admin_user_label,
     user_has_perm,
 )
@@ -28,11 +26,7 @@ from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.models import Job
 from django_leasequeue.models.submission import Submission
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.manual import (
-    DispatchRefused,
-    ManualTask,
-    get_manual_tasks,
-)
+from django_leasequeue.tasks.manual import DispatchRefused, ManualTask, get_manual_tasks
 from django_leasequeue.tasks.origins import dispatched_by
 
 # How long a form that has started a task is refused if it is submitted again.
@@ -81,7 +75,7 @@ class DispatchPageAdmin(ReadOnlyAdmin):
             )
             name = display.truncate_and_escape(name, 255)
             self.message_user(request, text % {"name": name}, messages.ERROR)
-            return HttpResponseRedirect(self._get_dispatch_url())
+            return HttpResponseRedirect(self._url("job_dispatch"))
         task = ManualTask(options)
         form = DispatchForm(task, request.POST if request.method == "POST" else None)
         if form.is_valid():
@@ -97,7 +91,7 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         if form.is_bound:
             form.forget_hidden_values()
         context = self.get_page_context(
-            request, task.name, (str(_TITLE), self._get_dispatch_url())
+            request, task.name, (str(_TITLE), self._url("job_dispatch"))
         )
         context |= {"summary": task.summary, "form": form}
         template = "admin/leasequeue/job/dispatch.html"
@@ -105,15 +99,13 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         return TemplateResponse(request, template, context).render()
 
     def _render_task_choice(self, request: HttpRequest) -> HttpResponse:
-        # Ignore task modules that fail to import. The system checks report them.
-        with contextlib.suppress(Exception):
-            registry.autodiscover()
+        discover_tasks()
         search = request.GET.get("q", "").strip()
         tasks = [
             {
                 "name": display.truncate_name(task.name),
                 "summary": task.summary,
-                "url": self._get_dispatch_url(task=task.name),
+                "url": self._url("job_dispatch", task=task.name),
             }
             for task in get_manual_tasks()
             if search.casefold() in f"{task.name}\n{task.summary}".casefold()
@@ -122,10 +114,6 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         context |= {"tasks": tasks, "search": search}
         template = "admin/leasequeue/job/dispatch_choice.html"
         return TemplateResponse(request, template, context)
-
-    def _get_dispatch_url(self, **query: str) -> str:
-        url = reverse(f"{self.admin_site.name}:leasequeue_job_dispatch")
-        return f"{url}?{urlencode(query)}" if query else url
 
     def _dispatch_once(
         self, request: HttpRequest, task: ManualTask, form: DispatchForm
@@ -160,12 +148,9 @@ class DispatchPageAdmin(ReadOnlyAdmin):
 
     def _redirect_to_job(self, using: str, pk: int | None) -> HttpResponse:
         """Redirect to a job's page, or to the list if the job has already been removed."""
-        site = self.admin_site.name
         if pk is not None and Job.objects.using(using).filter(pk=pk).exists():
-            url = reverse(f"{site}:leasequeue_job_change", args=[pk])
-        else:
-            url = reverse(f"{site}:leasequeue_job_changelist")
-        return HttpResponseRedirect(url)
+            return HttpResponseRedirect(self._url("job_change", pk))
+        return HttpResponseRedirect(self._url("job_changelist"))
 
 
 def _record_submission(using: str, token: UUID) -> bool:

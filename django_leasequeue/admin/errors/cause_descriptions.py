@@ -3,12 +3,10 @@
 from collections.abc import Iterable
 from typing import Any
 
-from django.db import router
 from django.http import HttpRequest
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import ReadOnlyAdmin
-from django_leasequeue.models import Job
+from django_leasequeue.admin.base import ReadOnlyAdmin, get_job_table
 from django_leasequeue.monitoring.errors.error_groups import (
     ErrorGroup,
     group_jobs_by_cause,
@@ -38,7 +36,7 @@ def describe_selected_causes(
     """Return the context that names the jobs' causes, if the list is filtered by error."""
     if not (request.GET.get("error") or request.GET.get("message")):
         return {}
-    groups = group_jobs_by_cause(Job.objects.using(router.db_for_write(Job)), ids)
+    groups = group_jobs_by_cause(get_job_table(), ids)
     shown = groups[:MAX_CAUSES_IN_CONFIRMATION]
     return {
         "causes": describe_causes(model_admin, request, shown),

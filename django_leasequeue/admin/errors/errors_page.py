@@ -5,26 +5,21 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied
-from django.db import router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils import timezone
-from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.base import ReadOnlyAdmin, get_job_table
 from django_leasequeue.admin.errors.cause_descriptions import describe_causes
 from django_leasequeue.admin.job_list.job_range import (
     InvalidTimeParameter,
     get_queue_names,
     parse_url_datetime,
 )
-from django_leasequeue.models import Job
 from django_leasequeue.monitoring.errors.error_groups import (
     DEFAULT_PERIOD,
     ErrorGroup,
@@ -69,9 +64,8 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
 
     def errors_page(self, request: HttpRequest) -> HttpResponse:
         """Render the causes of errors, filtered by `since`, `until`, `queue` and `task`."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        jobs = Job.objects.using(router.db_for_write(Job)).order_by()
+        self._check_access(request)
+        jobs = get_job_table().order_by()
         params: dict[str, str] = {
             name: value
             for name in ("since", "until", "queue", "task")
@@ -91,7 +85,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
             queue=params.get("queue"),
             tasks=[params["task"]] if "task" in params else (),
         )
-        jobs_url = reverse(f"{self.admin_site.name}:leasequeue_job_changelist")
+        jobs_url = self._url("job_changelist")
         # Fix both ends of the period, so that a link keeps leading to the counted jobs.
         period = {"ended_since": since.isoformat(), "ended_until": until.isoformat()}
         groups = report.groups[:MAX_SHOWN_CAUSES]
@@ -99,11 +93,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
         # A subclass may have removed actions, or may decide on permissions differently.
         actions = self.get_actions(request)
         context = {
-            **self.get_page_context(
-                request,
-                _("Errors"),
-                (capfirst(str(self.opts.verbose_name_plural)), jobs_url),
-            ),
+            **self.get_page_context(request, _("Errors"), *self._get_breadcrumbs()),
             "params": params,
             "since": format_local_time(since),
             "until": format_local_time(until),

@@ -4,7 +4,6 @@ They only add conditions to the queryset. job_range.py decides how to run the qu
 efficiently.
 """
 
-import contextlib
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -15,6 +14,7 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue.admin.base import discover_tasks
 from django_leasequeue.admin.job_list.job_range import (
     get_queue_names,
     parse_url_datetime,
@@ -85,9 +85,7 @@ class TaskFilter(ExactValueFilter):
     parameter_name = "task"
 
     def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
-        # A web process may not have imported all task modules yet, and importing them may fail.
-        with contextlib.suppress(Exception):
-            registry.autodiscover()
+        discover_tasks()
         return registry.get_task_names()
 
 

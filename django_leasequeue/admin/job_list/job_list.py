@@ -31,9 +31,7 @@ from django_leasequeue.admin.job_list.job_range import (
 )
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.search import JobSearch
-from django_leasequeue.jobs.why.obstacles import (
-    PendingState,
-)
+from django_leasequeue.jobs.why.obstacles import PendingState
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.private_api.querysets import get_ordering
 from django_leasequeue.queues.queue_pauses import PausedQueues

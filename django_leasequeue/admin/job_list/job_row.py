@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_leasequeue import history
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob
-from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY
+from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY, render_time_tag
 from django_leasequeue.admin.job_list.short_arguments import load_short_arguments
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.history import get_run_duration
@@ -166,7 +166,7 @@ def render_wait_or_run_time(job: AnnotatedJob) -> Any:
     """
     now = job.read_at
     if job.expires_at is not None and job_has_expired(job, now):
-        return _render_time_tag(
+        return render_time_tag(
             job.expires_at, _("expired"), format_local_time(job.expires_at)
         )
     if job.status == Status.PENDING:
@@ -174,7 +174,7 @@ def render_wait_or_run_time(job: AnnotatedJob) -> Any:
     started = job.last_attempted_at
     if job.status == Status.RUNNING and started is not None:
         text = _("running for %(span)s") % {"span": _format_interval(started, now)}
-        return _render_time_tag(
+        return render_time_tag(
             started, text, _("since %(at)s") % {"at": format_local_time(started)}
         )
     ended = job.finished_at
@@ -188,10 +188,10 @@ def render_wait_or_run_time(job: AnnotatedJob) -> Any:
     if job.status == Status.FAILED:
         # The time of a failure matters more than its duration, and the error needs room.
         title = _("failed %(at)s") % params
-        return _render_time_tag(
+        return render_time_tag(
             ended, _format_short_time(ended, now), f"{title}, {text}"
         )
-    return _render_time_tag(ended, text, _("finished %(at)s") % params)
+    return render_time_tag(ended, text, _("finished %(at)s") % params)
 
 
 def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
@@ -208,17 +208,11 @@ def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
         text = _("waiting for %(span)s") % {
             "span": _format_interval(get_time_job_became_ready(job), now)
         }
-    return _render_time_tag(due, text, title)
+    return render_time_tag(due, text, title)
 
 
 def _format_interval(start: datetime, end: datetime) -> str:
     return history.format_run_duration((end - start).total_seconds())
-
-
-def _render_time_tag(at: datetime, text: str, title: str) -> Any:
-    return format_html(
-        '<time datetime="{}" title="{}">{}</time>', at.isoformat(), title, text
-    )
 
 
 def _format_short_time(at: datetime, now: datetime) -> str:

@@ -53,9 +53,7 @@ from django_leasequeue.jobs.why.causes import get_diagnostics_annotations
 from django_leasequeue.models import Job
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import AWAITING_GROUP_STATES
-from django_leasequeue.steps.reports import (
-    current_wait_expression,
-)
+from django_leasequeue.steps.reports import current_wait_expression
 from django_leasequeue.utils import time_formats
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.reports.workflow_graph import is_in_workflow_condition

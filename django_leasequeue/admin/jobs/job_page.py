@@ -9,18 +9,16 @@ from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlencode
 
 from django.contrib import admin
 from django.template.loader import render_to_string
-from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_leasequeue import history
 from django_leasequeue.admin import display, hidden_data
-from django_leasequeue.admin.base import AnnotatedJob
+from django_leasequeue.admin.base import AnnotatedJob, get_admin_url
 from django_leasequeue.admin.display import (
     EMPTY_VALUE_DISPLAY,
     format_json,
@@ -90,14 +88,15 @@ _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
 
 
 def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
-    """Render the job's task, queue or share as a link to all jobs with the same value."""
+    """Render the job's task, queue, group or share as a link to all jobs with the same value."""
     value = getattr(job, column)
-    return _render_changelist_link(site, value, **{column: value})
+    url = get_admin_url(site, "job_changelist", **{column: value})
+    return display.render_link(url, value)
 
 
 def render_task_links(job: Job, site: str) -> str:
     """Render the job's task as a link to all of its jobs, followed by a link to its page."""
-    url = f"{reverse(f'{site}:leasequeue_job_task')}?{urlencode({'name': job.task})}"
+    url = get_admin_url(site, "job_task", name=job.task)
     return format_html(
         "{} ({})",
         render_filtered_job_list_link(job, "task", site),
@@ -196,7 +195,7 @@ def _iter_group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
             "count": MAX_COUNTED_JOBS,
             "counts": counts,
         }
-    group = _render_changelist_link(site, job.group, group=job.group)
+    group = render_filtered_job_list_link(job, "group", site)
     page = _render_group_page_link(site, job.group, _("progress"))
     yield _("group"), format_html("{} ({}) · {}", group, counts, page)
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
@@ -256,16 +255,11 @@ def _render_job_links(ids: list[int], site: str) -> str:
         ", ",
         '<a href="{}">{}</a>',
         (
-            (reverse(f"{site}:leasequeue_job_change", args=[pk]), _("job %s") % pk)
+            (get_admin_url(site, "job_change", pk), _("job %s") % pk)
             for pk in ids[:MAX_LINKED_JOBS]
         ),
     )
     return format_html("{} …", links) if len(ids) > MAX_LINKED_JOBS else links
-
-
-def _render_changelist_link(site: str, text: str, **filters: str) -> str:
-    url = reverse(f"{site}:leasequeue_job_changelist")
-    return display.render_link(f"{url}?{urlencode(filters)}", text)
 
 
 @admin.display(description=gettext_lazy("timeline"))
@@ -475,8 +469,7 @@ def describe_job_holding_dedup_id(job: AnnotatedJob, site: str) -> str:
     other = annotate_dedup_window_and_expiry(same_dedup_id).first()
     if other is None or not holds_dedup_id(other):
         return _get_dedup_id_free_message()
-    url = reverse(f"{site}:leasequeue_job_change", args=[other.pk])
-    return format_html('<a href="{}">{}</a>', url, _("job %s") % other.pk)
+    return _render_job_links([other.pk], site)
 
 
 def _describe_dedup_duration(job: AnnotatedJob) -> str:

@@ -1,15 +1,13 @@
 """The admin page on which a user sends a signal to a job."""
 
-import logging
 from typing import Any
 
 from django import forms
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied, ValidationError
-from django.db import DatabaseError, router
+from django.core.exceptions import ValidationError
+from django.db import DatabaseError
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_variables
 
@@ -18,6 +16,8 @@ from django_leasequeue.admin.actions.job_actions import JobActionsAdmin
 from django_leasequeue.admin.base import (
     AnnotatedJob,
     get_admin_user_label,
+    get_job_table,
+    logger,
     user_has_perm,
 )
 from django_leasequeue.conf import conf
@@ -34,7 +34,6 @@ from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.utils.parsing import parse_json
 
-logger = logging.getLogger("django_leasequeue.admin")
 _TITLE = _("Send signal")
 _FINISHED_MESSAGE = _("The job has finished, so it can't receive a signal.")
 _RESTARTED_MESSAGE = _(
@@ -86,24 +85,19 @@ class SignalPageAdmin(JobActionsAdmin):
             and self.has_signal_permission(request)
             and load_awaited_signals(job)
         ):
-            name = f"{self.admin_site.name}:leasequeue_job_signal"
-            buttons.insert(0, {"label": _TITLE, "url": reverse(name, args=[job.pk])})
+            buttons.insert(0, {"label": _TITLE, "url": self._url("job_signal", job.pk)})
         return buttons
 
     @sensitive_variables()
     def signal_page(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Show the form (GET), or send the signal (POST)."""
-        job, site = self.get_object(request, str(pk)), self.admin_site.name
-        if not (
-            self.has_view_permission(request, job)
-            and self.has_signal_permission(request)
-        ):
-            raise PermissionDenied
+        job = self.get_object(request, str(pk))
+        self._check_access(request, job, also="signal")
         if job is None:
             text = _("The job no longer exists, so it can't receive a signal.")
             self.message_user(request, text, messages.ERROR)
-            return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
-        job_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
+            return HttpResponseRedirect(self._url("job_changelist"))
+        job_url = self._url("job_change", pk)
         data = request.POST if request.method == "POST" else None
         if data is None and job.status in FINAL:
             self.message_user(request, _FINISHED_MESSAGE, messages.ERROR)
@@ -124,9 +118,10 @@ class SignalPageAdmin(JobActionsAdmin):
             else:
                 self.message_user(request, text, level)
                 return HttpResponseRedirect(job_url)
-        context = self.get_page_context(request, str(_TITLE))
+        context = self.get_page_context(
+            request, str(_TITLE), *self._get_breadcrumbs(job)
+        )
         context |= {
-            "crumbs": self._get_breadcrumbs(job),
             "subtitle": job,
             "form": form,
             "rows": [
@@ -145,7 +140,7 @@ class SignalPageAdmin(JobActionsAdmin):
         name, value = form.cleaned_data["name"], form.cleaned_data["value"]
         if form.cleaned_data["round"] != job.round:
             return _RESTARTED_MESSAGE, messages.ERROR
-        rows = Job.objects.using(router.db_for_write(Job))
+        rows = get_job_table()
         lookup = {**get_job_lookup_kwargs(job), "round": job.round}
 
         def send_and_log() -> bool:

@@ -3,12 +3,10 @@
 from typing import Any
 
 from django.contrib import messages
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.db import router
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
-from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin.base import ReadOnlyAdmin
@@ -40,7 +38,7 @@ class StackPageAdmin(ReadOnlyAdmin):
             and obj.status == Status.RUNNING
             and self.has_see_arguments_permission(request)
         ):
-            context["stack_url"] = self._reverse_job_url("stack", obj.pk)
+            context["stack_url"] = self._url("job_stack", obj.pk)
         return super().render_change_form(request, context, add, change, form_url, obj)
 
     def stack_page(self, request: HttpRequest, pk: int) -> HttpResponse:
@@ -49,22 +47,16 @@ class StackPageAdmin(ReadOnlyAdmin):
         The view never waits for the worker. Instead, the page reloads until it has the reply.
         """
         job = self.get_object(request, str(pk))
-        if not (
-            self.has_view_permission(request, job)
-            and self.has_see_arguments_permission(request)
-        ):
-            raise PermissionDenied
-        list_url = self._reverse_job_url("changelist")
+        self._check_access(request, job, also="see_arguments")
         if job is None:
             error = stack_requests.StackUnavailable(StackProblem.JOB_NOT_FOUND, pk)
             self.message_user(request, str(error), messages.WARNING)
-            return HttpResponseRedirect(list_url)
-        job_url, using = self._reverse_job_url("change", pk), router.db_for_write(Job)
+            return HttpResponseRedirect(self._url("job_changelist"))
+        job_url, using = self._url("job_change", pk), router.db_for_write(Job)
         context = self.get_page_context(
             request,
             _("Stack of job %(job)s") % {"job": pk},
-            (capfirst(str(self.opts.verbose_name_plural)), list_url),
-            (str(job), job_url),
+            *self._get_breadcrumbs(job),
         )
         context |= {"job_url": job_url, "is_running": job.status == Status.RUNNING}
         try:
@@ -73,7 +65,7 @@ class StackPageAdmin(ReadOnlyAdmin):
                     pk, using, _LOCK_TIMEOUT_SECONDS
                 )
                 return HttpResponseRedirect(
-                    f"{self._reverse_job_url('stack', pk)}?request={request_id}"
+                    self._url("job_stack", pk, request=request_id)
                 )
             if "request" in request.GET:
                 context |= _get_reply_context(pk, request.GET["request"], using)
@@ -83,9 +75,6 @@ class StackPageAdmin(ReadOnlyAdmin):
         return TemplateResponse(
             request, "admin/leasequeue/job/stack.html", context, headers=headers
         )
-
-    def _reverse_job_url(self, name: str, *args: int) -> str:
-        return reverse(f"{self.admin_site.name}:leasequeue_job_{name}", args=args)
 
 
 def _get_reply_context(job_id: int, request_id: str, using: str) -> dict[str, Any]:

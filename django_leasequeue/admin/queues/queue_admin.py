@@ -26,6 +26,7 @@ from django_leasequeue.admin.base import (
     AdminUrlBuilder,
     OnlyListedFieldsChangeList,
     ReadOnlyAdmin,
+    discover_tasks,
     user_has_perm,
 )
 from django_leasequeue.admin.display import fieldset
@@ -156,12 +157,8 @@ def render_pause_reason_page(
     The page posts a PauseDetailsForm to the same URL, with `fields` as hidden inputs.
     """
     title = _("Pause a queue") if len(names) == 1 else _("Pause the selected queues")
-    context = {
-        **model_admin.get_page_context(request, str(title)),
-        "names": names,
-        "hidden_fields": fields,
-        "form": PauseDetailsForm(),
-    }
+    context = model_admin.get_page_context(request, str(title))
+    context |= {"names": names, "hidden_fields": fields, "form": PauseDetailsForm()}
     return TemplateResponse(request, "admin/leasequeue/queue/pause.html", context)
 
 
@@ -171,9 +168,7 @@ def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
     Queue names are collected from Queue rows, jobs, tasks and settings. A queue that
     was never paused has no row, so it is returned as an unsaved instance.
     """
-    # A web process may not have imported all task modules yet, and importing them may fail.
-    with contextlib.suppress(Exception):
-        registry.autodiscover()
+    discover_tasks()
     names_from_jobs = get_distinct_values(
         Job._meta.db_table, "queue", MAX_LISTED_JOBS + 1, rows.db
     )

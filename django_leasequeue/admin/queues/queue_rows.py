@@ -76,9 +76,7 @@ def _build_queue_row(
         "ready": display.EMPTY_VALUE_DISPLAY
         if queue.ready is None
         else _format_queue_job_count(queue, "ready"),
-        "oldest": display.EMPTY_VALUE_DISPLAY
-        if queue.oldest_ready is None
-        else format_duration(queue.oldest_ready),
+        "oldest": display.or_dash(format_duration, queue.oldest_ready),
         "waiting": _format_queue_job_count(queue, "waiting"),
         "waiting_url": urls.changelist_url(
             Job,

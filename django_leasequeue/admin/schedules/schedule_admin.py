@@ -14,7 +14,6 @@ from django.db import router
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.loader import render_to_string
-from django.urls import reverse
 from django.utils.dateformat import format as date_format
 from django.utils.text import Truncator
 from django.utils.timezone import get_current_timezone_name
@@ -277,19 +276,14 @@ class ScheduleAdmin(ReadOnlyAdmin):
             # Show the error instead, since a broken schedule's next run time is stuck in the past.
             return Truncator(schedule.problem).chars(80)
         next_tick = firing.get_next_run_time(schedule, schedule.read_at)
-        return (
-            display.EMPTY_VALUE_DISPLAY
-            if next_tick is None
-            else time_formats.format_local_time(next_tick)
-        )
+        return display.or_dash(time_formats.format_local_time, next_tick)
 
     @admin.display(description=gettext_lazy("last job"))
     def last(self, schedule: Schedule) -> str:
         """Show a link to the schedule's most recent job."""
         if schedule.last_job is None:
             return display.EMPTY_VALUE_DISPLAY
-        site = self.admin_site.name
-        url = reverse(f"{site}:leasequeue_job_change", args=[schedule.last_job])
+        url = self._url("job_change", schedule.last_job)
         return display.render_link(url, schedule.last_job)
 
     @admin.display(description=gettext_lazy("Next ticks"))
@@ -323,7 +317,6 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("recent jobs"))
     def last_jobs(self, schedule: Schedule) -> str:
         """Render a table of links to the schedule's recent jobs."""
-        site = self.admin_site.name
         jobs = Job.objects.using(schedule._state.db)
         scheduled_jobs = jobs.filter(
             schedule=schedule.name, tick__isnull=False
@@ -340,7 +333,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         rows = [
             {
                 "id": str(job.pk),
-                "url": reverse(f"{site}:leasequeue_job_change", args=[job.pk]),
+                "url": self._url("job_change", job.pk),
                 "tick": _("manual")
                 if job.tick is None
                 else time_formats.format_local_time(job.tick),
@@ -350,7 +343,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         ]
         context = {
             "jobs": rows,
-            "jobs_url": reverse(f"{site}:leasequeue_job_changelist"),
+            "jobs_url": self._url("job_changelist"),
             "name": schedule.name,
         }
         return render_to_string("admin/leasequeue/schedule_jobs.html", context)
@@ -373,8 +366,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             "The schedule “%(name)s” was saved; its next ticks are listed below."
         )
         self.message_user(request, text % {"name": obj.name}, messages.SUCCESS)
-        site = self.admin_site.name
-        url = reverse(f"{site}:leasequeue_schedule_change", args=[obj.pk])
+        url = self._url("schedule_change", obj.pk)
         return HttpResponseRedirect(url)
 
     @admin.action(

@@ -1,6 +1,5 @@
 """The admin form that validates and saves a new or edited schedule."""
 
-import contextlib
 import json
 from copy import copy
 from datetime import datetime
@@ -15,6 +14,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.actions.change_form import JSONField
+from django_leasequeue.admin.base import discover_tasks
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
@@ -256,9 +256,7 @@ def _add_task_name_suggestions(field: forms.Field) -> None:
 
     The field keeps its widget, so that admin themes can still style it.
     """
-    # Ignore task modules that fail to import. The system checks report them.
-    with contextlib.suppress(Exception):
-        registry.autodiscover()
+    discover_tasks()
     names = [(task.name,) for task in get_manual_tasks()]
     options = format_html_join("", '<option value="{}">', names)
     field.widget.attrs["list"] = "leasequeue-tasks"

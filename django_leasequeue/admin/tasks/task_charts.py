@@ -14,7 +14,7 @@ from django_leasequeue.admin.dashboard.charts import (
     RIGHT_MARGIN,
     WIDTH,
     abbreviate_number,
-    build_bar_svg_path,
+    draw_panel,
     format_coord,
     round_up_axis_max,
 )
@@ -139,34 +139,13 @@ def _build_panel(
     measure: Measure, values: list[float | None], layout: tuple[int, int]
 ) -> dict[str, Any]:
     """Return one panel's context. The first half of `values` is the previous period."""
-    top, height = layout
     count = len(values) // 2
-    bar_width, bottom = _PLOT_WIDTH / count, top + height
     axis_max, axis_label = measure.get_axis(max(filter(None, values), default=0))
     return {
         "name": measure.name,
         "label": measure.label,
-        "top": top,
-        "height": height,
-        "bottom": bottom,
         "axis_max": axis_label,
-        "path": "".join(
-            build_bar_svg_path(
-                LEFT_MARGIN + n * bar_width,
-                bar_width,
-                bottom,
-                height * value / axis_max,
-            )
-            for n, value in enumerate(values[count:])
-            if value
-        ),
-        "line": "".join(
-            f"{'L' if n and values[n - 1] is not None else 'M'}"
-            f"{format_coord(LEFT_MARGIN + n * bar_width)} "
-            f"{format_coord(bottom - height * value / axis_max)}h{format_coord(bar_width)}"
-            for n, value in enumerate(values[:count])
-            if value is not None
-        ),
+        **draw_panel(values[count:], values[:count], axis_max, (LEFT_MARGIN, *layout)),
     }
 
 

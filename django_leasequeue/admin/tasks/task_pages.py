@@ -1,11 +1,10 @@
 """The list of tasks and each task's page, which compare a period with the one before."""
 
-import contextlib
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlencode
 
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.db import router
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
@@ -16,7 +15,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import AdminUrlBuilder, ReadOnlyAdmin
+from django_leasequeue.admin.base import AdminUrlBuilder, ReadOnlyAdmin, discover_tasks
 from django_leasequeue.admin.tasks.task_charts import build_task_charts
 from django_leasequeue.jobs.why.obstacles import PendingState
 from django_leasequeue.models import Job
@@ -87,16 +86,13 @@ class TaskPagesAdmin(ReadOnlyAdmin):
 
     def task_list_page(self, request: HttpRequest) -> HttpResponse:
         """List the tasks that are registered or have run, for `?period=`, ordered by `?sort=`."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self._check_access(request)
         period = PERIODS.get(request.GET.get("period", DAY.name))
         sort = request.GET.get("sort", "trend")
         if period is None or sort not in _COLUMNS:
             raise BadRequest("Invalid period or sort order.")
         history = read_task_history(router.db_for_write(Job), period)
-        # A web process may not have imported all task modules yet, and importing them may fail.
-        with contextlib.suppress(Exception):
-            registry.autodiscover()
+        discover_tasks()
         counted = {task.task for task in history.tasks}
         idle = [name for name in registry.get_task_names() if name not in counted]
         tasks = [*history.tasks, *map(TaskComparison, idle)]
@@ -141,8 +137,7 @@ class TaskPagesAdmin(ReadOnlyAdmin):
 
     def task_page(self, request: HttpRequest) -> HttpResponse:
         """Render the last day and week of the task given by `?name=`, registered or not."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self._check_access(request)
         name = request.GET.get("name", "")
         if not name or find_unstorable_character(name):
             raise BadRequest("Invalid task name.")

@@ -5,15 +5,14 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from django.core.exceptions import BadRequest, PermissionDenied
-from django.db import router
+from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
+from django_leasequeue.admin.base import get_job_table
 from django_leasequeue.admin.sentence_links import get_group_url
 from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
 from django_leasequeue.admin.workflows.workflow_picture import (
@@ -22,7 +21,6 @@ from django_leasequeue.admin.workflows.workflow_picture import (
     render_workflow,
     render_workflow_progress,
 )
-from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import CELERY_PREFIX, MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.utils.time_formats import format_local_time
@@ -39,10 +37,9 @@ class GroupPageAdmin(JobResumeAdmin):
         The label is a query parameter, not a part of the path, because it may contain
         any character.
         """
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self._check_access(request)
         label = request.GET.get("label", "")
-        rows, site = Job.objects.using(router.db_for_write(Job)), self.admin_site.name
+        rows, site = get_job_table(), self.admin_site.name
         try:
             group = group_list.get_group_progress(rows, label)
         except ValueError as error:
@@ -51,14 +48,12 @@ class GroupPageAdmin(JobResumeAdmin):
         context = self.get_page_context(
             request,
             _("Group “%(label)s”") % {"label": label},
-            (capfirst(_("groups")), reverse(f"{site}:leasequeue_job_groups")),
+            (capfirst(_("groups")), self._url("job_groups")),
         )
         context |= {
+            **self._get_group_row(group),
             "group": group,
-            "progress": self._render_group_progress(label, group.counts),
-            "began": group.first_dispatch and format_local_time(group.first_dispatch),
-            "last_end": group.last_end and format_local_time(group.last_end),
-            "jobs_url": self._get_job_list_url(group=label),
+            "jobs_url": self._url("job_changelist", group=label),
             "resume_url": self.get_group_resume_url(request, label, group.counts),
             "picture": not workflow.is_empty and render_workflow(workflow, site),
         }
@@ -75,12 +70,11 @@ class GroupPageAdmin(JobResumeAdmin):
 
     def group_list_page(self, request: HttpRequest) -> HttpResponse:
         """Render a page of groups, with the parameters `q`, `status` and `from`."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self._check_access(request)
         prefix, status = request.GET.get("q", ""), request.GET.get("status") or None
         try:
             page = group_list.list_groups(
-                Job.objects.using(router.db_for_write(Job)),
+                get_job_table(),
                 prefix,
                 status,
                 request.GET.get("from", ""),
@@ -130,9 +124,7 @@ class GroupPageAdmin(JobResumeAdmin):
     def _render_group_progress(self, label: str, counts: Mapping[str, int]) -> str:
         return render_progress(
             counts,
-            lambda status: self._get_job_list_url(group=label, status__exact=status),
+            lambda status: self._url(
+                "job_changelist", group=label, status__exact=status
+            ),
         )
-
-    def _get_job_list_url(self, **query: str) -> str:
-        url = reverse(f"{self.admin_site.name}:leasequeue_job_changelist")
-        return f"{url}?{urlencode(query)}"

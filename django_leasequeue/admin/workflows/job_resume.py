@@ -4,19 +4,16 @@ The confirmation form contains the ids of the jobs that it lists, and only those
 change.
 """
 
-import logging
 from collections.abc import Collection, Mapping
 from typing import Any
-from urllib.parse import urlencode
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.core.exceptions import BadRequest, PermissionDenied
-from django.db import DatabaseError, connections, router
+from django.core.exceptions import BadRequest
+from django.db import DatabaseError, connections
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
@@ -37,6 +34,8 @@ from django_leasequeue.admin.actions.job_actions import (
 from django_leasequeue.admin.base import (
     AnnotatedJob,
     get_admin_user_label,
+    get_job_table,
+    logger,
 )
 from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
 from django_leasequeue.admin.jobs.job_page import (
@@ -65,7 +64,6 @@ from django_leasequeue.workflows.resume_plan import (
 )
 from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
-logger = logging.getLogger("django_leasequeue.admin")
 # How much of a workflow is read to decide whether a page gets the button.
 BUTTON_READ_LIMIT = ReadLimit(rows=1000, queries=20, group_size=10_000)
 # Larger workflows are left to `manage.py jobs resume`. Each job and each dependency is a row.
@@ -88,9 +86,9 @@ class JobResumeAdmin(JobActionsAdmin):
         buttons = super()._get_action_buttons(request, job)
         if not self.has_retry_permission(request):
             return buttons
-        rows = _get_job_table()
+        rows = get_job_table()
         workflow = Workflow(rows, rows.filter(pk=job.pk), BUTTON_READ_LIMIT)
-        url = reverse(f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk])
+        url = self._url("job_resume", job.pk)
         if len(workflow.jobs) > 1:
             if _has_jobs_to_retry(workflow):
                 buttons.insert(0, {"label": RESUME_ACTION.label, "url": url})
@@ -107,15 +105,14 @@ class JobResumeAdmin(JobActionsAdmin):
         """
         if not self.has_retry_permission(request):
             return None
-        rows = _get_job_table()
+        rows = get_job_table()
         workflow = Workflow(rows, rows.filter(group=label), BUTTON_READ_LIMIT)
         has_unread_failures = workflow.is_truncated and (
             counts.get(Status.FAILED) or counts.get(Status.CANCELLED)
         )
         if not (has_unread_failures or _has_jobs_to_retry(workflow)):
             return None
-        url = reverse(f"{self.admin_site.name}:leasequeue_group_resume")
-        return f"{url}?{urlencode({'label': label})}"
+        return self._url("group_resume", label=label)
 
     def _get_extra_confirmation_context(
         self,
@@ -128,24 +125,22 @@ class JobResumeAdmin(JobActionsAdmin):
         if job_action is not RETRY_ACTION:
             return {}
         limit = MAX_REPORTED_CANCELLED_JOBS
-        count = len(get_cancelled_dependent_ids(_get_job_table(), ids, limit))
-        with_steps = list_jobs_with_steps(_get_job_table(), ids)
-        failed = db.filter_by_ids(_get_job_table(), with_steps, status=Status.FAILED)
+        count = len(get_cancelled_dependent_ids(get_job_table(), ids, limit))
+        with_steps = list_jobs_with_steps(get_job_table(), ids)
+        failed = db.filter_by_ids(get_job_table(), with_steps, status=Status.FAILED)
         context: dict[str, Any] = {
             "cancelled_followers": count
             and display.format_count(count, count == limit),
             "repeated": self._describe_repeated_steps(request, with_steps),
         }
-        if outdated := find_outdated_jobs(_get_job_table(), ids):
+        if outdated := find_outdated_jobs(get_job_table(), ids):
             context["outdated_warning"] = _(
                 "These jobs expired or were replaced by a newer job, but would run: %(jobs)s."
             ) % {"jobs": format_job_ids(dict.fromkeys(outdated))}
         if not (count or failed.exists()):
             return context
         if job is not None:
-            context["resume_url"] = reverse(
-                f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk]
-            )
+            context["resume_url"] = self._url("job_resume", job.pk)
         elif "resume" in self.get_actions(request):
             # Submit the same selection again, with the other action.
             context["resume_fields"] = [("action", "resume")] + [
@@ -164,7 +159,7 @@ class JobResumeAdmin(JobActionsAdmin):
         limit, names = MAX_ITEMS_IN_SUMMARY, []
         # A step's name may contain the task's data.
         if self.has_see_arguments_permission(request):
-            names = list_completed_step_names(_get_job_table(), ids[:limit], limit)
+            names = list_completed_step_names(get_job_table(), ids[:limit], limit)
         return {"jobs": _summarize_ids(ids), "names": names}
 
     # --- Views
@@ -182,7 +177,7 @@ class JobResumeAdmin(JobActionsAdmin):
         )
         return self._confirm_resume(
             request,
-            db.filter_by_ids(_get_job_table(), selected),
+            db.filter_by_ids(get_job_table(), selected),
             back_url=request.get_full_path(),
             truncated_count=MAX_JOBS_PER_ACTION if is_truncated else None,
             is_partial=is_partial,
@@ -196,18 +191,18 @@ class JobResumeAdmin(JobActionsAdmin):
 
     def _resume_job_view(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Confirm (GET) or resume (POST) the workflow of a job."""
-        job, site = self.get_object(request, str(pk)), self.admin_site.name
-        self._check_resume_permission(request, job)
+        job = self.get_object(request, str(pk))
+        self._check_access(request, job, also="retry")
         if job is None:
             self._show_result_messages(request, RESUME_ACTION, {"gone": {pk: None}})
-            return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
-        back_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
+            return HttpResponseRedirect(self._url("job_changelist"))
+        back_url = self._url("job_change", pk)
         if request.method == "POST":
             self._resume_confirmed_jobs(request)
             return HttpResponseRedirect(back_url)
         return self._confirm_resume(
             request,
-            _get_job_table().filter(pk=pk),
+            get_job_table().filter(pk=pk),
             back_url=back_url,
             subtitle=job,
             crumbs=self._get_breadcrumbs(job),
@@ -215,32 +210,24 @@ class JobResumeAdmin(JobActionsAdmin):
 
     def _resume_group_view(self, request: HttpRequest) -> HttpResponse:
         """Confirm (GET) or resume (POST) the workflows of the group given by `?label=`."""
-        self._check_resume_permission(request, None)
+        self._check_access(request, also="retry")
         label = request.GET.get("label", "")
         try:
             check_storable_string("group", label, MAX_GROUP_LABEL_LENGTH)
         except ValueError as error:
             raise BadRequest("Invalid group label.") from error
-        group_url = reverse(f"{self.admin_site.name}:leasequeue_group")
-        back_url = f"{group_url}?{urlencode({'label': label})}"
+        back_url = self._url("group", label=label)
         if request.method == "POST":
             self._resume_confirmed_jobs(request)
             return HttpResponseRedirect(back_url)
         title = _("Group “%(label)s”") % {"label": label}
         return self._confirm_resume(
             request,
-            _get_job_table().filter(group=label),
+            get_job_table().filter(group=label),
             back_url=back_url,
             subtitle=title,
-            crumbs=[*self._get_breadcrumbs(None), {"url": back_url, "label": title}],
+            crumbs=[*self._get_breadcrumbs(), (title, back_url)],
         )
-
-    def _check_resume_permission(self, request: HttpRequest, job: Job | None) -> None:
-        if not (
-            self.has_view_permission(request, job)
-            and self.has_retry_permission(request)
-        ):
-            raise PermissionDenied
 
     # --- Confirming and resuming
 
@@ -248,10 +235,10 @@ class JobResumeAdmin(JobActionsAdmin):
         self, request: HttpRequest, selected: QuerySet[Job], **extra_context: Any
     ) -> TemplateResponse:
         """Render the confirmation page, which lists the jobs that will be retried."""
-        workflow = Workflow(_get_job_table(), selected, CONFIRMATION_READ_LIMIT)
+        workflow = Workflow(get_job_table(), selected, CONFIRMATION_READ_LIMIT)
+        crumbs = extra_context.pop("crumbs", self._get_breadcrumbs())
         context = {
-            **self.get_page_context(request, RESUME_ACTION.title),
-            "crumbs": self._get_breadcrumbs(None),
+            **self.get_page_context(request, RESUME_ACTION.title, *crumbs),
             "is_too_large": workflow.is_truncated,
             **extra_context,
         }
@@ -304,7 +291,7 @@ class JobResumeAdmin(JobActionsAdmin):
         ids = parse_job_ids(request.POST.get("jobs", ""), MAX_WORKFLOW_ROWS)
         # The form of an earlier release has neither field, and promises to start over.
         keep_steps = "keep_steps" in request.POST and "start_over" not in request.POST
-        rows = _get_job_table()
+        rows = get_job_table()
         try:
             # The confirmed jobs lead to all the others that matter, without stopping at
             # each stage.
@@ -329,10 +316,6 @@ class JobResumeAdmin(JobActionsAdmin):
         if not any(result):
             text = _("There is nothing to resume.")
             self.message_user(request, text, messages.WARNING)
-
-
-def _get_job_table() -> QuerySet[Job]:
-    return Job.objects.using(router.db_for_write(Job))
 
 
 def _has_jobs_to_retry(workflow: Workflow) -> bool:

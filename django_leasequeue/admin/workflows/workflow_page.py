@@ -1,16 +1,13 @@
 """The admin page that shows a workflow, and the smaller picture on a job's page."""
 
 from typing import Any
-from urllib.parse import urlencode
 
 from django.contrib import admin
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.core.paginator import Paginator
-from django.db import router
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
@@ -18,6 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
+from django_leasequeue.admin.base import get_job_table
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
 from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
 from django_leasequeue.admin.workflows.workflow_picture import (
@@ -76,9 +74,8 @@ class WorkflowPageAdmin(JobResumeAdmin):
         Below the picture, list the jobs of the box that holds the job `?box=`, those in
         the status `?status=`, or those that match both.
         """
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        rows, site = Job.objects.using(router.db_for_write(Job)), self.admin_site.name
+        self._check_access(request)
+        rows, site = get_job_table(), self.admin_site.name
         try:
             start = _parse_start(request)
             box = int(request.GET["box"]) if "box" in request.GET else None
@@ -87,7 +84,6 @@ class WorkflowPageAdmin(JobResumeAdmin):
             raise BadRequest("Invalid job id or group label.") from error
         if workflow.is_empty:
             raise Http404(_("This workflow has no jobs."))
-        jobs_url = reverse(f"{site}:leasequeue_job_changelist")
         if isinstance(start, int):
             title = _("Workflow of job %(id)s") % {"id": start}
             parent = capfirst(_("job %s") % start), get_change_url(site, "job", start)
@@ -95,7 +91,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
             title = _("Workflow of the group “%(label)s”") % {"label": start}
             parent = start, get_group_url(start, site)
         context = self.get_page_context(
-            request, title, (capfirst(_("jobs")), jobs_url), parent
+            request, title, *self._get_breadcrumbs(), parent
         )
         context["progress"] = render_workflow_progress(workflow, site)
         context["picture"] = render_workflow(workflow, site)
@@ -114,9 +110,8 @@ class WorkflowPageAdmin(JobResumeAdmin):
             return self.get_group_resume_url(request, graph.start, workflow.counts)
         if not (self.has_retry_permission(request) and _get_unsuccessful_ids(graph)):
             return None
-        url = reverse(f"{self.admin_site.name}:leasequeue_job_workflow_resume")
         key = "job" if isinstance(graph.start, int) else "group"
-        return f"{url}?{urlencode({key: graph.start})}"
+        return self._url("job_workflow_resume", **{key: graph.start})
 
     def _resume_workflow_view(self, request: HttpRequest) -> HttpResponse:
         """Confirm (GET) or resume (POST) every branch in the picture of a workflow.
@@ -124,8 +119,8 @@ class WorkflowPageAdmin(JobResumeAdmin):
         Resuming one of its jobs would miss the branches that only share a successful
         predecessor with that job.
         """
-        self._check_resume_permission(request, None)
-        rows = Job.objects.using(router.db_for_write(Job))
+        self._check_access(request, also="retry")
+        rows = get_job_table()
         try:
             start = _parse_start(request)
             graph = read_workflow_graph(rows, start)

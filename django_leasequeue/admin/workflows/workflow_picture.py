@@ -7,15 +7,14 @@ that the browser shortens long names and shows the keyboard's focus.
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
 
 from django.template.loader import render_to_string
-from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue.admin import display
+from django_leasequeue.admin.base import get_admin_url
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
 from django_leasequeue.admin.workflows.workflow_layout import LEFT_MARGIN, lay_out
 from django_leasequeue.states import Status
@@ -52,7 +51,7 @@ def format_status_count(status: str, count: int) -> str:
 def get_workflow_url(site: str, start: Node, **query: Any) -> str:
     """Return the URL of the page that shows the workflow of a job or group."""
     query = {"job" if isinstance(start, int) else "group": start, **query}
-    return f"{reverse(f'{site}:leasequeue_job_workflow')}?{urlencode(query)}"
+    return get_admin_url(site, "job_workflow", **query)
 
 
 def render_progress(counts: Mapping[str, int], get_url: Callable[[str], str]) -> str:

@@ -10,7 +10,6 @@ from django.contrib.auth.models import Permission
 from django.urls import reverse_lazy
 from django.utils.html import strip_tags
 
-from django_leasequeue.admin.dashboard.dashboard import DASHBOARD_URL_NAME
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
@@ -29,7 +28,7 @@ from tests.admin.pages import (
 )
 from tests.support.factories import JobFactory, make_worker
 
-DASHBOARD = reverse_lazy(f"admin:{DASHBOARD_URL_NAME}")
+DASHBOARD = reverse_lazy("admin:leasequeue_dashboard")
 
 
 def run_action(client, action, *names):
