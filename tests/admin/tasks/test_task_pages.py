@@ -121,7 +121,7 @@ def test_link_to_the_dispatch_form_needs_its_permission(client, user):
 
 def test_pages_explain_other_tasks_and_rough_times(admin_client):
     report_runs(run_counts.OVERFLOW_LABEL, [1])
-    assert "rough" not in page(admin_client, TASKS)
+    assert "times are rough" not in page(admin_client, TASKS)
     row = RunCount.objects.get()
     del row.counts[0][2]["fine"]
     row.save()

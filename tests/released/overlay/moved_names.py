@@ -25,11 +25,14 @@ class MissingName:
 
 def find(module, name):
     """Return the result of `from module import name`, or else the nearest object of that name."""
+    sources, old_parts = _read_sources(), set(module.split("."))
+    # The module may have moved into a folder of its own name.
+    if (*module.split("."), name, name) in sources:
+        module = f"{module}.{name}"
     try:
         return getattr(__import__(module, fromlist=[name]), name)
     except (ImportError, AttributeError):
         pass
-    sources, old_parts = _read_sources(), set(module.split("."))
     definition = re.compile(rf"^(?:class |def )?{name}(?:[(:]| =)", re.M)
     for parts in sorted(sources, key=lambda parts: len(old_parts ^ set(parts))):
         if parts[-1] == name:

@@ -10,8 +10,9 @@ import pytest
 from django.conf import settings
 from django.db import OperationalError, connection
 
-from django_leasequeue import Dedup, jobs
+from django_leasequeue import Dedup
 from django_leasequeue.exceptions import DispatchConflict
+from django_leasequeue.jobs.dispatch import dispatch as dispatch_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect
@@ -285,7 +286,7 @@ def test_isolation_level_is_irrelevant_outside_transaction(
     level, snapshot, monkeypatch
 ):
     """Each dedup id gets exactly one job, without errors, at any isolation level."""
-    monkeypatch.setattr(jobs.dispatch, "DISPATCH_TIMEOUT_SECONDS", DEADLINE)
+    monkeypatch.setattr(dispatch_module, "DISPATCH_TIMEOUT_SECONDS", DEADLINE)
     rounds, callers = 10, 4
 
     def dispatch_in_each_round(_):

@@ -21,8 +21,9 @@ from django.db import (
 from django.http import HttpResponse
 from django.urls import path
 
-from django_leasequeue import Dedup, jobs
+from django_leasequeue import Dedup
 from django_leasequeue.exceptions import DedupConflict, DispatchConflict
+from django_leasequeue.jobs.dispatch import dispatch as dispatch_module
 from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -73,7 +74,7 @@ def finish(job):
 
 @contextmanager
 def time_limit(seconds):
-    with mock.patch.object(jobs.dispatch, "DISPATCH_TIMEOUT_SECONDS", seconds):
+    with mock.patch.object(dispatch_module, "DISPATCH_TIMEOUT_SECONDS", seconds):
         yield
 
 
