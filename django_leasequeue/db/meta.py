@@ -5,6 +5,9 @@ from typing import Any
 from django.core.exceptions import FieldDoesNotExist
 from django.db.models import Field, Model
 
+# A queryset's model can't supply the label, since it may be a proxy in a project's app.
+APP_LABEL = "leasequeue"
+
 
 def get_field(model: type[Model], name: str) -> "Field[Any, Any]":
     """Return a field of the model. Unlike Options.get_field(), never a reverse relation."""
@@ -25,4 +28,4 @@ def get_model_from_same_app(model: type[Model], name: str) -> type[Any]:
 
     The models import these modules, so importing a model there would be circular.
     """
-    return model._meta.apps.get_model(model._meta.app_label, name)
+    return model._meta.apps.get_model(APP_LABEL, name)

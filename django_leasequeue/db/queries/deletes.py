@@ -46,6 +46,7 @@ from django_leasequeue.db.locks import (
     prevent_index_use,
     write_transaction,
 )
+from django_leasequeue.db.meta import APP_LABEL
 from django_leasequeue.db.transactions import atomic_with_lock_timeout
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.private_api.querysets import raw_delete
@@ -222,7 +223,7 @@ def _get_related_tables(
     """Yield (queryset, foreign key column, index) for this app's models that refer to jobs."""
     for relation in rows.model._meta.related_objects:
         field, related_model = relation.field, relation.related_model
-        if related_model._meta.app_label != rows.model._meta.app_label:
+        if related_model._meta.app_label != APP_LABEL:
             continue
         index = "PRIMARY"
         if not field.primary_key:
@@ -237,9 +238,8 @@ def _get_related_tables(
 
 def needs_delete_collector(model: type[Model]) -> bool:
     """Return whether the model has delete signal receivers, or relations from other apps."""
-    app_label = model._meta.app_label
     return _has_delete_receivers(model) or any(
-        cast(Any, field.related_model)._meta.app_label != app_label
+        cast(Any, field.related_model)._meta.app_label != APP_LABEL
         for field in model._meta.get_fields(include_hidden=True)
         if field.auto_created and not field.concrete
     )

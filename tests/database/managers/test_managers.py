@@ -3,8 +3,9 @@
 import uuid
 
 import pytest
+from django.apps import apps
 
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Step
 from django_leasequeue.queues.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.tasks import add
@@ -42,3 +43,22 @@ def test_table_wide_methods_reject_filtered_queryset(operation):
     """The filter would be ignored, so release() could affect jobs of other queues."""
     with pytest.raises(TypeError, match="would ignore the filter"):
         operation(Job.objects.filter(queue="mail"))
+
+
+def test_proxy_in_another_app_acts_like_job(monkeypatch):
+    monkeypatch.setitem(apps.all_models, "reports", {})
+
+    class ReportJob(Job):
+        class Meta:
+            app_label = "reports"
+            proxy = True
+
+    job = ReportJob.objects.get(pk=JobFactory().pk)
+    job.signal("approval")
+    assert job.why()
+    assert ReportJob.objects.all().cancel().cancelled == {job.pk}
+    assert ReportJob.objects.all().retry().retried == {job.pk}
+    job.signal("reminder")
+    assert Step.objects.exists()
+    ReportJob.objects.all().remove()
+    assert not Job.objects.exists() and not Step.objects.exists()
