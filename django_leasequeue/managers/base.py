@@ -5,7 +5,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import models, router
-from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue.db import routing
 from django_leasequeue.jobs.actions.selection import without_ordering
@@ -18,7 +17,14 @@ from django_leasequeue.private_api.querysets import (
 if TYPE_CHECKING:
     from django_leasequeue.managers import on_demand as on_demand
 else:
-    on_demand = SimpleLazyObject(lambda: import_module(f"{__package__}.on_demand"))
+
+    class _OnDemand:
+        def __getattr__(self, name: str) -> Any:
+            module = getattr(import_module(f"{__package__}.on_demand"), name)
+            setattr(self, name, module)
+            return module
+
+    on_demand = _OnDemand()
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
