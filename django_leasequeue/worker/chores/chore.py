@@ -16,7 +16,8 @@ class Chore:
     """A function that is due at once, and then every `interval` seconds while `is_needed()`.
 
     With a `database`, the function has a statement timeout. Its errors are logged as
-    "Cannot <action>", and postpone the next run by a backoff. Otherwise errors propagate.
+    "Cannot <action>", and postpone the next run by a backoff, unless `backs_off` is false.
+    Without a `database`, errors propagate.
 
     If `ends_sleep` is false, the chore waits until its loop wakes up for another reason.
     """
@@ -30,8 +31,9 @@ class Chore:
         *,
         is_needed: Callable[[], object] = lambda: True,
         ends_sleep: bool = True,
+        backs_off: bool = True,
     ) -> None:
-        self._function, self._interval = function, interval
+        self._function, self._interval, self._backs_off = function, interval, backs_off
         self.is_needed, self.ends_sleep = is_needed, ends_sleep
         self._due_at = clock.now()
         self._retry = DatabaseRetry(action, database) if database else None
@@ -67,7 +69,8 @@ class Chore:
             return self._function(**kwargs)
         with self._retry, self.timeout:
             return self._function(**kwargs)
-        self._due_at = max(self._due_at, clock.now() + self._retry.retry_delay)
+        if self._backs_off:
+            self._due_at = max(self._due_at, clock.now() + self._retry.retry_delay)
         self._after_error()
         return None
 

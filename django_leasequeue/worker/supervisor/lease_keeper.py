@@ -102,6 +102,7 @@ class LeaseKeeper:
             database,
             "check for cancellation requests",
             is_needed=leases.get_children_by_token,
+            backs_off=False,  # has_lost_database must notice the end of an outage.
         )
         self._stack_relay = StackRelay(database, leases, listener.on_stack_requested)
         chores = [self._cancel_poll, heartbeat, self._stack_relay]

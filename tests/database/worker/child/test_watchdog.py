@@ -24,7 +24,7 @@ from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.execution import executor
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.reporting.drain import DrainProgress
-from django_leasequeue.worker.run import atomic, runner
+from django_leasequeue.worker.run import atomic, lifecycle
 from django_leasequeue.worker.stopping import StopLevel
 from tests import tasks
 from tests.support.executor import ExecutorHarness
@@ -113,10 +113,16 @@ async def query():
     ("function", "is_atomic", "owner", "name", "thread"),
     [
         (plain, False, executor, "log_job_start", "leasequeue-1"),
-        (plain, False, runner, "get_outcome_for_return_value", "leasequeue-1"),
+        (plain, False, lifecycle, "get_outcome_for_return_value", "leasequeue-1"),
         (plain, True, atomic.transaction_renewal, "renew_lease_if_due", "leasequeue-1"),
         (coroutine, False, executor, "log_job_start", "leasequeue-async"),
-        (coroutine, False, runner, "get_outcome_for_return_value", "leasequeue-async"),
+        (
+            coroutine,
+            False,
+            lifecycle,
+            "get_outcome_for_return_value",
+            "leasequeue-async",
+        ),
         (query, False, JobConnections, "__exit__", "leasequeue-async-db_0"),
         (plain, False, type(Job.objects.none()), "settle", "leasequeue-settler"),
     ],

@@ -104,6 +104,24 @@ def test_keeper_without_privileges_backs_off_and_recovers(worker, caplog):
     listener.on_stack_requested.assert_called_once()
 
 
+@pytest.mark.django_db(transaction=True)
+def test_keeper_polls_for_cancel_requests_a_second_after_an_outage(worker):
+    listener = mock.Mock()
+    keeper = LeaseKeeper("default", worker.leases, listener)
+    for chore in keeper._chores:
+        chore.timeout = contextlib.nullcontext()
+    worker.job.cancel()
+    with connection.execute_wrapper(mock.Mock(side_effect=ProgrammingError)):
+        for _ in range(10):
+            worker.now += 5
+            keeper._chores.run_due()
+    assert keeper.has_lost_database
+    worker.now += 1
+    keeper._chores.run_due()
+    assert not keeper.has_lost_database
+    listener.on_cancel_requested.assert_called_once()
+
+
 def test_supervisor_replies_for_a_child_of_an_older_release():
     supervisor, child = mock.Mock(), mock.Mock()
     Supervisor._handle_child_message(

@@ -377,3 +377,16 @@ def test_children_exit_when_the_supervisor_crashes(child_environment, monkeypatc
     with pytest.raises(SystemError):
         worker.run()
     assert children[0]._process.wait(60) == 0
+
+
+def test_stopping_supervisor_with_a_memory_limit_sleeps(monkeypatch):
+    monkeypatch.setattr(clock, "now", lambda: 100.0)
+    worker = Supervisor(options(max_memory=100), DrainProgress())
+    # This slot keeps the loop going, like a child that is finishing its jobs.
+    worker._child_pool._slots[0].next_child_start_at = None
+    select = Mock(side_effect=[[], [], SystemError])
+    monkeypatch.setattr(worker._selector, "select", select)
+    worker.stop.request(StopLevel.GRACEFUL, "SIGTERM")
+    with pytest.raises(SystemError):
+        worker.run()
+    assert select.call_args.args[0] > 0
