@@ -13,17 +13,7 @@ from django_leasequeue.admin.base import ReadOnlyAdmin
 from django_leasequeue.admin.job_urls import VIEW_NAMES, JobUrlsAdmin
 
 # The attributes that are read to create a ModelAdmin, to check it and to list its URLs.
-_STARTUP_NAMES = {
-    "__class__",
-    "_get_verb_names",
-    "admin_site",
-    "check",
-    "formfield_overrides",
-    "get_urls",
-    "model",
-    "opts",
-    "urls",
-}
+_STARTUP_NAMES = {"check", "formfield_overrides", "get_urls", "urls"}
 _VIEW_NAMES = VIEW_NAMES | {
     f"{name}_view" for name in ("add", "change", "changelist", "delete", "history")
 }
@@ -36,7 +26,10 @@ def load() -> ModuleType:
     from django_leasequeue.admin import model_admins
 
     for name in model_admins.__all__:
-        globals()[name].__bases__ = (getattr(model_admins, name),)
+        stand_in, real_class = globals()[name], getattr(model_admins, name)
+        stand_in.__bases__ = tuple(
+            real_class if base is _StandIn else base for base in stand_in.__bases__
+        )
     return model_admins
 
 
@@ -46,31 +39,44 @@ class _StandIn(ReadOnlyAdmin):
         if cls.__module__ != __name__:
             load()
 
-    def __getattribute__(self, name: str) -> Any:
-        if name not in _STARTUP_NAMES and name not in _VIEW_NAMES:
-            load()
+    def __getattr__(self, name: str) -> Any:
+        load()
         return object.__getattribute__(self, name)
 
     def _get_verb_names(self) -> list[str]:
         return ["cancel", "retry", "run", "modify", "release", "remove"]
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Report nothing, since a project can't have changed a class that isn't loaded."""
+        """Report nothing, since the real class is valid until a project imports and changes it."""
         return []
 
 
-def _add_lazy_view(name: str) -> None:
+class _LazyAttribute:
+    """Hides an inherited default, so that a stand-in and its class both give the real value."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        load()
+        return getattr(instance or owner, self.name)
+
+
+def _make_lazy_view(name: str) -> Any:
     def view(self: _StandIn, *args: Any, **kwargs: Any) -> Any:
         real_class = getattr(load(), type(self).__name__)
         return getattr(real_class, name)(self, *args, **kwargs)
 
     # Tracers and error reports tell views apart by their names.
     view.__name__ = view.__qualname__ = name
-    setattr(_StandIn, name, view)
+    return view
 
 
+for _name in dir(ReadOnlyAdmin):
+    if _name not in _STARTUP_NAMES and not _name.startswith("__"):
+        setattr(_StandIn, _name, _LazyAttribute(_name))
 for _name in _VIEW_NAMES:
-    _add_lazy_view(_name)
+    setattr(_StandIn, _name, _make_lazy_view(_name))
 
 
 class JobAdmin(_StandIn, JobUrlsAdmin):
