@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from django.apps import apps
 from django.db import connections, router
@@ -27,9 +27,7 @@ from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.utils.validation import check_queue_name
-from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.interruption import sigterm
-from django_leasequeue.worker.run.outage_retry import retry_during_outage
+from django_leasequeue.worker.context import JobContext, on_demand
 from django_leasequeue.workflows import resume_warnings
 
 if TYPE_CHECKING:
@@ -55,6 +53,8 @@ __all__ = [
     "set_default",
     "will_commit",
 ]
+
+T = TypeVar("T")
 
 runjobs_wrappers: list[Callable[[], AbstractContextManager[object]]] = []
 
@@ -198,7 +198,12 @@ def add_runjobs_wrapper(wrapper: Callable[[], AbstractContextManager[object]]) -
 def release_on_sigterm(context: JobContext, error: Exception) -> None:
     """Raise JobSuspended to release the job, if SIGTERM has probably caused the error."""
     if (job := current_job.get()) is not None:
-        sigterm.release_on_sigterm(job, context, error)
+        on_demand.sigterm.release_on_sigterm(job, context, error)
+
+
+def retry_during_outage(context: JobContext, function: Callable[[], T]) -> T:
+    """Call a function until the job's database is back, or raise JobRunAborted."""
+    return on_demand.outage_retry.retry_during_outage(context, function)
 
 
 def will_commit(using: str) -> bool:

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Sequence
 from http import HTTPStatus
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required
@@ -17,6 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, router, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.decorators import method_decorator
+from django.utils.functional import classproperty
 from django.views import View
 from django.views.decorators.cache import never_cache
 from django.views.decorators.csrf import csrf_exempt
@@ -25,10 +26,18 @@ from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.conf import conf
 from django_leasequeue.db import routing
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring import Limits, health, overview
 from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.utils.lazy_module import LazyModule
 from django_leasequeue.utils.validation import as_name_tuple
-from django_leasequeue.worker.options import WorkerOptions
+
+if TYPE_CHECKING:
+    from django_leasequeue import monitoring
+    from django_leasequeue.worker import options, web
+else:
+    # Most processes that load the URLconf never serve these views.
+    monitoring = LazyModule("django_leasequeue.monitoring")
+    options = LazyModule("django_leasequeue.worker.options")
+    web = LazyModule("django_leasequeue.worker.web")
 
 logger = logging.getLogger("django_leasequeue.views")
 
@@ -107,7 +116,9 @@ class MonitoringView(_TokenView):
     def _check_options(cls, initkwargs: dict[str, Any]) -> None:
         """Also check `limits`, and convert `window` to seconds."""
         super()._check_options(initkwargs)
-        if not isinstance(initkwargs.get("limits", Limits()), Limits):
+        if "limits" in initkwargs and not isinstance(
+            initkwargs["limits"], monitoring.Limits
+        ):
             raise ImproperlyConfigured(
                 f"The limits of {cls.__name__} must be a Limits, such as Limits(max_age=600)."
             )
@@ -161,10 +172,10 @@ def _can_view_jobs(request: HttpRequest) -> bool:
 class HealthView(MonitoringView):
     """Respond with 200 if healthy, or 503 and the problems. `limits` sets the thresholds."""
 
-    limits = Limits()
+    limits: Any = classproperty(lambda cls: monitoring.Limits())
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
-        result = health(database, self.limits)
+        result = monitoring.health(database, self.limits)
         error_status = HTTPStatus.SERVICE_UNAVAILABLE
         return result.as_dict(), HTTPStatus.OK if result.is_well else error_status
 
@@ -178,7 +189,7 @@ class MetricsView(MonitoringView):
     window = 3600.0
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
-        return overview(database, self.window).as_dict(), HTTPStatus.OK
+        return monitoring.overview(database, self.window).as_dict(), HTTPStatus.OK
 
     def _build_response(self, request: HttpRequest, database: str) -> HttpResponse:
         if not _wants_prometheus_format(request):
@@ -254,23 +265,20 @@ class RunJobsView(_TokenView):
         is_cron = not _is_from_browser(request) and self.is_cron_request(request)
         if not is_cron and not self._has_valid_token(request):
             return _refused_response()
-        # Imported here, since most web processes never run a worker.
-        from django_leasequeue.worker.web import run_in_web_process
-
-        report = run_in_web_process(self._build_worker_options())
+        report = web.run_in_web_process(self._build_worker_options())
         is_broken = report.status == "error"
         return JsonResponse(
             {"status": report.status, **report.counts, "running": report.running},
             status=HTTPStatus.SERVICE_UNAVAILABLE if is_broken else HTTPStatus.OK,
         )
 
-    def _build_worker_options(self) -> WorkerOptions:
+    def _build_worker_options(self) -> "options.WorkerOptions":
         queues, exclude = self._join_names("queues"), self._join_names("exclude")
         selection, database = QueueSelection.parse(queues, exclude), self.database
         if not database and selection.named_queues:
             advice = "Add a view for each database."
             database = routing.get_common_database(selection.queues, advice)
-        return WorkerOptions(
+        return options.WorkerOptions(
             queues=queues,
             exclude=exclude,
             database=database or router.db_for_write(Job),

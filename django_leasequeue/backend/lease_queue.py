@@ -52,10 +52,10 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
+from django_leasequeue.tasks.tracebacks import add_task_frame
 from django_leasequeue.tasks.values.serialization import dump, stringify_keys
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 from django_leasequeue.utils.user_code import get_definition_site
-from django_leasequeue.worker.error_redaction import add_task_frame
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch, JobQuerySet

@@ -1,7 +1,6 @@
 """The base class and method decorators of this package's querysets."""
 
 from collections.abc import Callable, Iterable
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import models, router
@@ -13,18 +12,12 @@ from django_leasequeue.private_api.querysets import (
     is_filtered,
     is_sliced,
 )
+from django_leasequeue.utils.lazy_module import LazyModule
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import on_demand as on_demand
 else:
-
-    class _OnDemand:
-        def __getattr__(self, name: str) -> Any:
-            module = getattr(import_module(f"{__package__}.on_demand"), name)
-            setattr(self, name, module)
-            return module
-
-    on_demand = _OnDemand()
+    on_demand = LazyModule("django_leasequeue.managers.on_demand")
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 

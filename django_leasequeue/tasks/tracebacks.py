@@ -1,12 +1,15 @@
 """Format exceptions and tracebacks as size-limited strings that every database can store."""
 
 import contextlib
+import inspect
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
 from typing import Any, NamedTuple
 
+from django_leasequeue.exceptions import UnknownTask
+from django_leasequeue.tasks import registry
 from django_leasequeue.utils.storable_text import make_storable_text
 
 # The maximum sizes of a stored error's message and traceback, each as (characters,
@@ -329,3 +332,32 @@ def clear_traceback_locals(error: BaseException) -> None:
 def set_traceback(error: BaseException, tb: TracebackType | None) -> None:
     """Set the exception's traceback, even if its class overrides with_traceback()."""
     BaseException.with_traceback(error, tb)
+
+
+def add_task_frame(name: str, error: BaseException) -> None:
+    """Add a frame for the task's function to the error's traceback, unless it has one.
+
+    Error trackers group errors by their frames. Without this frame, they would merge
+    the failures of different tasks. It is missing if the task didn't raise the error
+    itself, for example if its process was killed or its commit failed.
+    """
+    try:
+        function = inspect.unwrap(registry.get(name).func)
+    except (UnknownTask, ValueError):
+        function = None
+    code, original_traceback = getattr(function, "__code__", None), error.__traceback__
+    if code is None:
+        set_traceback(error, build_traceback_entry_for_name(name, original_traceback))
+        return
+    # Compare names, since the frames of a timeout's traceback are copies.
+    codes = (entry.tb_frame.f_code for entry in iter_traceback(original_traceback))
+    if (code.co_filename, code.co_name) not in {
+        (other.co_filename, other.co_name) for other in codes
+    }:
+        task_globals = getattr(function, "__globals__", {})
+        set_traceback(
+            error,
+            build_traceback_entry(
+                code, code.co_firstlineno, task_globals, original_traceback
+            ),
+        )

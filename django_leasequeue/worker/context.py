@@ -24,22 +24,10 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.lease_guard import check_claim_token
 from django_leasequeue.outcomes import Outcome, Released, Snoozed
 from django_leasequeue.states import StepKind
-from django_leasequeue.steps.run.generators import (
-    run_generator_async,
-    run_generator_blocking,
-)
-from django_leasequeue.steps.run.loop_iterators import AsyncLoopIterator, LoopIterator
-from django_leasequeue.steps.run.loops import DEFAULT_BATCH_SIZE, ResumableLoop
-from django_leasequeue.steps.run.runner import StepRunner, check_not_in_event_loop
-from django_leasequeue.steps.run.waits import Wait, pass_or_suspend
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.utils import storable_text
-from django_leasequeue.worker.error_redaction import get_redactor
-from django_leasequeue.worker.interruption.interruptible import InterruptibleBlock
-from django_leasequeue.worker.interruption.timeout import NO_TIME_LIMIT, RunTimeLimit
-from django_leasequeue.worker.run import transaction_renewal
-from django_leasequeue.worker.stopping import StopState
+from django_leasequeue.utils.lazy_module import LazyModule
 from django_leasequeue.workflows.predecessors import (
     Predecessor,
     get_predecessor_results,
@@ -48,9 +36,17 @@ from django_leasequeue.workflows.predecessors import (
 if TYPE_CHECKING:
     from django_leasequeue.jobs.leases.settle import SettleResult
     from django_leasequeue.models import Job
+    from django_leasequeue.steps.run.loops import ResumableLoop
+    from django_leasequeue.steps.run.runner import StepRunner
+    from django_leasequeue.steps.run.waits import Wait
+    from django_leasequeue.worker import on_demand as on_demand
+    from django_leasequeue.worker.interruption.interruptible import InterruptibleBlock
+    from django_leasequeue.worker.interruption.timeout import RunTimeLimit
+    from django_leasequeue.worker.stopping import StopState
 
     DjangoContext = object
 else:
+    on_demand = LazyModule("django_leasequeue.worker.on_demand")
     try:
         from django.tasks import TaskContext as DjangoContext
     except ImportError:  # django.tasks was added in Django 6.0.
@@ -62,6 +58,7 @@ else:
 P = ParamSpec("P")
 T = TypeVar("T")
 
+DEFAULT_BATCH_SIZE = 100
 # Progress reports are kept small because each one rewrites the job's row. The limit for
 # the text is lower than that for the whole report, to leave room for `done` and
 # `total`.
@@ -142,10 +139,11 @@ class JobContext(DjangoContext):
         #: The task's options, or None if the task is not registered in this process.
         self.task = task
         #: Internal: the run's time limit.
-        self.limit = limit or NO_TIME_LIMIT
+        self.limit = limit or on_demand.timeout.NO_TIME_LIMIT
         if limit is None and task is not None:
             # Without a worker the deadline is tracked, but nothing interrupts the run.
-            self.limit = RunTimeLimit(task.get_timeout(job.queue, job.timeout))
+            seconds = task.get_timeout(job.queue, job.timeout)
+            self.limit = on_demand.timeout.RunTimeLimit(seconds)
         self._job = job
         self._is_stopping = stopping.is_set if isinstance(stopping, Event) else stopping
 
@@ -280,7 +278,9 @@ class JobContext(DjangoContext):
         # read yet, for example after the machine was suspended. So also check here
         # whether the lease has expired.
         is_held = self.told_why is not None or self._job.has_valid_lease
-        if not is_held and not transaction_renewal.may_still_own_job(self._job, self):
+        if not is_held and not on_demand.transaction_renewal.may_still_own_job(
+            self._job, self
+        ):
             self.lose("it could not be renewed in time")
         return self.told_why
 
@@ -315,7 +315,7 @@ class JobContext(DjangoContext):
             if previous.is_open:
                 raise RuntimeError("context.interruptible() blocks can't be nested.")
             previous.close()
-        self._interruptible_block = InterruptibleBlock(
+        self._interruptible_block = on_demand.interruptible.InterruptibleBlock(
             self._record_interrupt, self.limit.statement_canceller
         )
         return self._interruptible_block
@@ -368,7 +368,7 @@ class JobContext(DjangoContext):
         `data` is any other state of the run, and is stored under the key "data". Raises
         TypeError or ValueError unless it is JSON of at most MAX_RESULT_BYTES.
         """
-        text = get_redactor(self._job)(str(text))
+        text = on_demand.error_redaction.get_redactor(self._job)(str(text))
         report = {
             "done": _to_json_number(done),
             "total": _to_json_number(total),
@@ -512,8 +512,11 @@ class JobContext(DjangoContext):
         Raises TypeError or ValueError for items without a stable order. Can also raise
         StepRefused and the exceptions of check().
         """
-        check_not_in_event_loop("each", "async for item in context.aeach(...)")
-        return LoopIterator(self._create_loop(name, items, batch_size, chunk_size))
+        on_demand.runner.check_not_in_event_loop(
+            "each", "async for item in context.aeach(...)"
+        )
+        loop = self._create_loop(name, items, batch_size, chunk_size)
+        return on_demand.loop_iterators.LoopIterator(loop)
 
     @overload
     def aeach(
@@ -538,10 +541,11 @@ class JobContext(DjangoContext):
         chunk_size: int | None = None,
     ) -> AsyncIterator[Any]:
         """Async version of each(), for `async for`."""
-        return AsyncLoopIterator(self._create_loop(name, items, batch_size, chunk_size))
+        loop = self._create_loop(name, items, batch_size, chunk_size)
+        return on_demand.loop_iterators.AsyncLoopIterator(loop)
 
     def _create_loop(self, name: str, *args: Any) -> ResumableLoop:
-        return ResumableLoop(self._step_runner, name, *args)
+        return on_demand.loops.ResumableLoop(self._step_runner, name, *args)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
         """Continue the job after a duration, or at a datetime, without holding a thread.
@@ -550,12 +554,12 @@ class JobContext(DjangoContext):
         run calls the task from its start, so put earlier side effects in steps. Can also raise
         StepRefused and the exceptions of check(). See docs/long_work.md.
         """
-        check_not_in_event_loop("sleep", "await context.asleep(...)")
-        self._wait(Wait(StepKind.SLEEP, name, duration))
+        on_demand.runner.check_not_in_event_loop("sleep", "await context.asleep(...)")
+        self._wait(on_demand.waits.Wait(StepKind.SLEEP, name, duration))
 
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """Async version of sleep()."""
-        await self._await(Wait(StepKind.SLEEP, name, duration))
+        await self._await(on_demand.waits.Wait(StepKind.SLEEP, name, duration))
 
     def wait_for(self, name: str, timeout: Duration | datetime) -> Any:
         """Return the value of `job.signal(name, value)`, and wait for it as sleep() does.
@@ -564,25 +568,29 @@ class JobContext(DjangoContext):
         after `timeout`, a duration or a datetime. Later runs get the same value or exception.
         After a timeout, the task can wait for the same signal again.
         """
-        check_not_in_event_loop("wait_for", "await context.await_for(...)")
-        return self._wait(Wait(StepKind.SIGNAL, name, timeout))
+        on_demand.runner.check_not_in_event_loop(
+            "wait_for", "await context.await_for(...)"
+        )
+        return self._wait(on_demand.waits.Wait(StepKind.SIGNAL, name, timeout))
 
     async def await_for(self, name: str, timeout: Duration | datetime) -> Any:
         """Async version of wait_for()."""
-        return await self._await(Wait(StepKind.SIGNAL, name, timeout))
+        return await self._await(on_demand.waits.Wait(StepKind.SIGNAL, name, timeout))
 
     def _wait(self, wait: Wait) -> Any:
-        return run_generator_blocking(pass_or_suspend(self._step_runner, wait))
+        calls = on_demand.waits.pass_or_suspend(self._step_runner, wait)
+        return on_demand.generators.run_generator_blocking(calls)
 
     async def _await(self, wait: Wait) -> Any:
         async with self._step_runner.in_coroutine():
-            return await run_generator_async(pass_or_suspend(self._step_runner, wait))
+            calls = on_demand.waits.pass_or_suspend(self._step_runner, wait)
+            return await on_demand.generators.run_generator_async(calls)
 
     @property
     def _step_runner(self) -> StepRunner:
         cached = self.__dict__.get("_made_steps")
         if cached is None:
-            steps = StepRunner(self, self._job, self.step_store)
+            steps = on_demand.runner.StepRunner(self, self._job, self.step_store)
             # If two threads get here at once, setdefault() gives both the same StepRunner.
             cached = self.__dict__.setdefault("_made_steps", steps)
         return cached

@@ -3,12 +3,10 @@
 These values must not reach the log, error trackers or the job's row.
 """
 
-import inspect
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.tasks import registry
@@ -19,13 +17,10 @@ from django_leasequeue.tasks.tracebacks import (
     MAX_EXCEPTION_GROUP_MEMBERS,
     MAX_LATEST_CAUSES,
     MAX_TRACEBACK_MESSAGE_LENGTH,
-    build_traceback_entry,
-    build_traceback_entry_for_name,
     format_traceback,
     get_class_path,
     get_exception_chain,
     get_exception_notes,
-    iter_traceback,
     safe_str,
     set_traceback,
     traceback_without_locals,
@@ -83,35 +78,6 @@ def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
     # Copying runs user code such as __str__(), which may raise anything.
     except BaseException:
         return WithoutHidden(format_traceback(error, redact))
-
-
-def add_task_frame(name: str, error: BaseException) -> None:
-    """Add a frame for the task's function to the error's traceback, unless it has one.
-
-    Error trackers group errors by their frames. Without this frame, they would merge
-    the failures of different tasks. It is missing if the task didn't raise the error
-    itself, for example if its process was killed or its commit failed.
-    """
-    try:
-        function = inspect.unwrap(registry.get(name).func)
-    except (UnknownTask, ValueError):
-        function = None
-    code, original_traceback = getattr(function, "__code__", None), error.__traceback__
-    if code is None:
-        set_traceback(error, build_traceback_entry_for_name(name, original_traceback))
-        return
-    # Compare names, since the frames of a timeout's traceback are copies.
-    codes = (entry.tb_frame.f_code for entry in iter_traceback(original_traceback))
-    if (code.co_filename, code.co_name) not in {
-        (other.co_filename, other.co_name) for other in codes
-    }:
-        task_globals = getattr(function, "__globals__", {})
-        set_traceback(
-            error,
-            build_traceback_entry(
-                code, code.co_firstlineno, task_globals, original_traceback
-            ),
-        )
 
 
 def _copy_error_chain(

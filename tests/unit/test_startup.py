@@ -41,8 +41,11 @@ FILES = {
     "settings.py": SETTINGS,
     "urls.py": """
         from django.contrib import admin
-        from django.urls import path
-        urlpatterns = [path("admin/", admin.site.urls)]
+        from django.urls import include, path
+        urlpatterns = [
+            path("admin/", admin.site.urls),
+            path("queue/", include("django_leasequeue.urls")),
+        ]
     """,
     "shop/__init__.py": "",
     "shop/models.py": """
@@ -51,8 +54,9 @@ FILES = {
     """,
     "shop/tasks.py": """
         from django_leasequeue import task
-        @task
-        def send(): ...
+        from django_leasequeue.worker.context import JobContext
+        @task(takes_context=True)
+        def send(context: JobContext): ...
     """,
 }
 PREAMBLE = """
@@ -91,7 +95,7 @@ def run(tmp_path):
 
 def test_web_process_imports_the_rest_only_on_first_use(run):
     run("""
-        import django_leasequeue.middleware
+        from django_leasequeue import backend, extensions, middleware
         from django.contrib.auth.models import User
         from django.test import Client
         from django.urls import reverse
@@ -100,8 +104,8 @@ def test_web_process_imports_the_rest_only_on_first_use(run):
         call_command("migrate", run_syncdb=True)
         job = send.using(dedup="a", concurrency="b").dispatch().job
         url = reverse("admin:leasequeue_job_cancel", args=[job.pk])
-        unwanted = loaded("worker.", "monitoring", "checks", "steps.run", "jobs.leases.settle")
-        assert not unwanted, unwanted
+        found = loaded("worker.", "monitoring", "checks", "steps.run", "jobs.leases.settle")
+        assert found == ["worker.context"], found
 
         call_command("check")
         assert loaded("checks.tasks") and not loaded("monitoring", "worker.run")
@@ -111,6 +115,7 @@ def test_web_process_imports_the_rest_only_on_first_use(run):
         assert job.why()
         client = Client()
         client.force_login(User.objects.create_superuser("root"))
+        assert client.get("/queue/health/").json()["problems"][0]["kind"] == "workers"
         assert b"shop.tasks.send" in client.post(url, follow=True).content
         assert Job.objects.get().status == "cancelled"
         for page in "job", "job/dashboard", "queue", "queue/add", "schedule", "worker":
@@ -124,9 +129,7 @@ def test_stand_ins_match_the_real_admins_that_threads_load_at_once(run):
         from threading import Barrier
 
         def describe(model_admin):
-            # vars() would load the real class.
-            attributes = sorted(object.__getattribute__(model_admin, "__dict__"))
-            return attributes, model_admin.formfield_overrides, [
+            return sorted(vars(model_admin)), model_admin.formfield_overrides, [
                 (str(url.pattern), url.name, url.callback.__name__, sorted(vars(url.callback)))
                 for url in model_admin.urls
             ]
@@ -162,11 +165,27 @@ def test_subclass_of_the_registered_class_is_a_real_admin(run):
     """)
 
 
+def test_changes_to_the_registered_class_build_on_the_real_admin(run):
+    run("""
+        class Hidden:
+            def has_module_permission(self, request):
+                return False
+
+        jobs = admin.site.get_model_admin(Job)
+        jobs.list_per_page = 5
+        type(jobs).__bases__ = (Hidden, *type(jobs).__bases__)
+        type(jobs).list_display += ("priority",)
+
+        assert {"timing", "priority"} < set(jobs.list_display)
+        assert isinstance(jobs, Hidden) and jobs.list_per_page == 5
+    """)
+
+
 @pytest.mark.parametrize("module", ["child.loop", "supervisor.supervisor"])
-def test_worker_imports_all_of_the_queryset_code_at_its_start(run, module):
+def test_worker_imports_the_on_demand_code_at_its_start(run, module):
     run(f"""
         import django_leasequeue.worker.{module}
-        assert loaded("managers.on_demand")
+        assert loaded("managers.on_demand") and loaded("worker.on_demand")
     """)
 
 

@@ -1,6 +1,9 @@
 """The Django app configuration of the Celery bridge."""
 
+from typing import Any
+
 from django.apps import AppConfig
+from django.core.checks import CheckMessage, Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
 try:
@@ -33,10 +36,25 @@ class CeleryBridgeConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, the signal receivers and the warning for resumed chords."""
-        from django_leasequeue.contrib.celery import checks  # noqa: F401
         from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
         from django_leasequeue.contrib.celery.canvas import (
             converted,  # noqa: F401
             resume,  # noqa: F401
         )
         from django_leasequeue.contrib.celery.run import worker_signals  # noqa: F401
+
+        register(_check_app, "leasequeue")
+        register(_check_beat_rows, Tags.database)
+
+
+def _check_app(**kwargs: Any) -> list[CheckMessage]:
+    # Import the checks only when they run, which they never do in a web process.
+    from django_leasequeue.contrib.celery import checks
+
+    return checks.check_celery_app(**kwargs)
+
+
+def _check_beat_rows(**kwargs: Any) -> list[CheckMessage]:
+    from django_leasequeue.contrib.celery import checks
+
+    return checks.check_celery_beat_rows(**kwargs)

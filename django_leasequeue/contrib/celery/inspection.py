@@ -3,19 +3,22 @@
 The live worker processes of a host form one node, with Celery's default name.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
+from celery import Celery
+from celery.app.routes import MapRoute
 from celery.utils.nodenames import NODENAME_DEFAULT, nodename
 from celery.utils.saferepr import saferepr
 from celery.worker.control import registered
 from kombu import Connection
 from kombu.matcher import match
 
-from django_leasequeue.contrib.celery.checks.routing import iter_send_options
+from django_leasequeue.contrib.celery import beat
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.database import allow_async_callers, get_jobs
 from django_leasequeue.contrib.celery.messages import (
@@ -195,3 +198,23 @@ COMMANDS: dict[str, Callable[[Node, dict[str, Any]], Any]] = {
     "active_queues": _get_active_queues,
     "stats": _get_stats,
 }
+
+
+def iter_send_options(app: Celery) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield each place that sets options of apply_async(), and these options."""
+    default_priority = app.conf.task_default_priority
+    yield "task_default_priority", {"priority": default_priority}
+    for name, task in sorted(app.tasks.items()):
+        priority = None if task.priority == default_priority else task.priority
+        queue = getattr(task, "queue", None)
+        yield f"the task {name!r}", {"queue": queue, "priority": priority}
+    for router in app.amqp.routes:
+        if isinstance(router, MapRoute):
+            for route in [*router.map.values(), *router.patterns.values()]:
+                options = route if isinstance(route, Mapping) else {"queue": route}
+                yield "task_routes", options
+    for name, definition in app.conf.beat_schedule.items():
+        # check_entries() reports an invalid entry.
+        with suppress(Exception):
+            entry = beat.make_entry(app, name, definition)
+            yield f"the beat entry {name!r}", entry.options

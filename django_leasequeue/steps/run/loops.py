@@ -45,7 +45,6 @@ from django_leasequeue.steps.run.runner import StepRunner
 from django_leasequeue.utils.validation import check_integer
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 
-DEFAULT_BATCH_SIZE = 100
 # Slow items are stored at this interval, without waiting for the end of their batch.
 SAVE_INTERVAL_SECONDS = 1.0
 # A loop runs at least this long before it moves to another process, so that short loops

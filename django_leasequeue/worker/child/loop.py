@@ -17,10 +17,10 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.jobs.rows import events
-from django_leasequeue.managers import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
 from django_leasequeue.signals import worker_started, worker_stopped
+from django_leasequeue.worker import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.worker.child import waiting
 from django_leasequeue.worker.child.claimer import Claimer, JobSource
 from django_leasequeue.worker.child.isolation import JobIsolationPolicy

@@ -65,6 +65,7 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import (
+    add_task_frame,
     build_traceback,
     clear_traceback_locals,
     describe_error,
@@ -74,7 +75,6 @@ from django_leasequeue.tasks.values.serialization import try_dump_result
 from django_leasequeue.utils.storable_text import make_storable_text
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import (
-    add_task_frame,
     get_redactor,
     note_result,
     redact_error,

@@ -23,10 +23,10 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.managers import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import StackProblem
+from django_leasequeue.worker import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
 from django_leasequeue.worker.chores.chore import Chore, ChoreList
 from django_leasequeue.worker.execution.runs import KilledRun

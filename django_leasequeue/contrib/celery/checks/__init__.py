@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-from django.core.checks import CheckMessage, Error, Tags, register
+from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
 
 from django_leasequeue.contrib.celery import conf
@@ -31,7 +31,6 @@ _APP_CHECKS = (
 )
 
 
-@register("leasequeue")
 def check_celery_app(**kwargs: Any) -> list[CheckMessage]:
     """Check the Celery app's configuration and tasks."""
     if not _has_valid_settings():
@@ -48,7 +47,6 @@ def check_celery_app(**kwargs: Any) -> list[CheckMessage]:
     return [message for check in _APP_CHECKS for message in check(app)]
 
 
-@register(Tags.database)
 def check_celery_beat_rows(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> list[CheckMessage]:

@@ -1,40 +1,19 @@
 """Check the queues and priorities that the Celery app's tasks are sent with."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator
 from typing import Any
 
 from celery import Celery
-from celery.app.routes import MapRoute
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from kombu.entity import Queue
 
-from django_leasequeue.contrib.celery import beat, conf
+from django_leasequeue.contrib.celery import conf
+from django_leasequeue.contrib.celery.inspection import iter_send_options
 from django_leasequeue.extensions import check_queue_name
 
 # These arguments of a RabbitMQ queue ask for nothing that a job's queue lacks.
 _HARMLESS_QUEUE_ARGUMENTS = {"x-max-priority", "x-queue-mode", "x-queue-type"}
-
-
-def iter_send_options(app: Celery) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield each place that sets options of apply_async(), and these options."""
-    default_priority = app.conf.task_default_priority
-    yield "task_default_priority", {"priority": default_priority}
-    for name, task in sorted(app.tasks.items()):
-        priority = None if task.priority == default_priority else task.priority
-        queue = getattr(task, "queue", None)
-        yield f"the task {name!r}", {"queue": queue, "priority": priority}
-    for router in app.amqp.routes:
-        if isinstance(router, MapRoute):
-            for route in [*router.map.values(), *router.patterns.values()]:
-                options = route if isinstance(route, Mapping) else {"queue": route}
-                yield "task_routes", options
-    for name, definition in app.conf.beat_schedule.items():
-        # check_entries() reports an invalid entry.
-        with suppress(Exception):
-            entry = beat.make_entry(app, name, definition)
-            yield f"the beat entry {name!r}", entry.options
 
 
 def check_queues(app: Celery) -> Iterator[CheckMessage]:

@@ -1,0 +1,25 @@
+"""The code behind JobContext and extensions.py that only a running job needs.
+
+Task modules import those two in every process, so they import this module on first use.
+A worker imports it at its start, since the package may be upgraded while it runs.
+"""
+
+from django_leasequeue.managers import on_demand  # noqa: F401 (see its docstring)
+from django_leasequeue.steps.run import generators, loop_iterators, loops, runner, waits
+from django_leasequeue.worker import error_redaction
+from django_leasequeue.worker.interruption import interruptible, sigterm, timeout
+from django_leasequeue.worker.run import outage_retry, transaction_renewal
+
+__all__ = [
+    "error_redaction",
+    "generators",
+    "interruptible",
+    "loop_iterators",
+    "loops",
+    "outage_retry",
+    "runner",
+    "sigterm",
+    "timeout",
+    "transaction_renewal",
+    "waits",
+]
