@@ -17,7 +17,6 @@ from django.db import models, router
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue import history
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.db import PartialIndex, PartialUnique
@@ -30,7 +29,6 @@ from django_leasequeue.fields import (
     TokenField,
     UTCDateTimeField,
 )
-from django_leasequeue.history import Event
 from django_leasequeue.jobs.dispatch.immediate import continue_if_immediate
 from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs, same_job_filter
 from django_leasequeue.jobs.wait import (
@@ -40,7 +38,7 @@ from django_leasequeue.jobs.wait import (
 )
 from django_leasequeue.jobs.why.causes import Cause
 from django_leasequeue.managers import JobManager, JobQuerySet
-from django_leasequeue.managers.base import alters_data
+from django_leasequeue.managers.base import alters_data, on_demand
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS, get_due_time
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
 from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH
@@ -55,6 +53,8 @@ from django_leasequeue.workflows.resume import ResumeResult
 
 if TYPE_CHECKING:
     from django.db.models.fields.related_descriptors import RelatedManager
+
+    from django_leasequeue.history import Event
 
 
 class Job(models.Model):
@@ -508,27 +508,23 @@ class Job(models.Model):
 
         Reads the current row, not this instance.
         """
-        return (
-            type(self)
-            .objects.using(self._get_write_queryset().db)
-            ._explain_job(get_job_lookup_kwargs(self))
-        )
+        return self._get_job_queryset()._explain_job(get_job_lookup_kwargs(self))
 
     async def awhy(self) -> list[Cause]:
         """See why()."""
         return await sync_to_async(self.why)()
 
-    def timeline(self) -> list[Event]:
+    def timeline(self) -> list["Event"]:
         """Return the job's past and upcoming events in chronological order.
 
         Reads the current row, not this instance, and returns no events if the row is gone. Runs
         at most two queries and takes no lock. See docs/troubleshooting.md.
         """
-        return history.load_timeline(
+        return on_demand.history.load_timeline(
             self._get_write_queryset().filter(same_job_filter(self)), self.pk
         )
 
-    async def atimeline(self) -> list[Event]:
+    async def atimeline(self) -> list["Event"]:
         """See timeline()."""
         return await sync_to_async(self.timeline)()
 
@@ -570,11 +566,10 @@ class Job(models.Model):
             self.refresh_from_db()
 
     def _get_single_job_queryset(self) -> JobQuerySet:
-        return (
-            type(self)
-            .objects.using(self._get_write_queryset().db)
-            .filter(same_job_filter(self))
-        )
+        return self._get_job_queryset().filter(same_job_filter(self))
+
+    def _get_job_queryset(self) -> JobQuerySet:
+        return type(self).objects.using(self._get_write_queryset().db)
 
     def _get_write_queryset(self) -> models.QuerySet["Job"]:
         """Return a queryset of all jobs on the write database, because a replica may lag."""
