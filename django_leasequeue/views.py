@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, connections, router, transaction
+from django.db import Error, connections, router
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.decorators import method_decorator
 from django.utils.functional import classproperty
@@ -25,6 +25,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.conf import conf
 from django_leasequeue.db import routing
+from django_leasequeue.db.transactions import never_atomic
 from django_leasequeue.models import Job
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.utils.lazy_module import LazyModule
@@ -56,12 +57,9 @@ class _TokenView(View):
     def as_view(cls, **initkwargs: Any) -> Any:
         """Return the view function. Raise ImproperlyConfigured for an invalid token or option."""
         cls._check_options(initkwargs)
-        view = super().as_view(**initkwargs)
         # With ATOMIC_REQUESTS, a database outage would raise before the view could
         # respond with 503.
-        for alias in connections:
-            view = transaction.non_atomic_requests(using=alias)(view)
-        return view
+        return never_atomic(super().as_view(**initkwargs))
 
     @classmethod
     def _check_options(cls, initkwargs: dict[str, Any]) -> None:

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from django.db import connections, transaction
 from django.urls import URLPattern, path
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.db.transactions import never_atomic
 
 # Each route's view, which is a method of JobAdmin, and its names without "leasequeue_".
 # The admin's index links to a page by its second name. See index_links.py.
@@ -53,16 +53,9 @@ def _decorate(method: str, view: Callable[..., Any]) -> Callable[..., Any]:
     if method == "signal_page":
         # The value may be a secret, so keep it out of error reports. In a transaction
         # around the view, a conflict with a worker couldn't be retried.
-        return _never_atomic(sensitive_post_parameters("value")(view))
+        return never_atomic(sensitive_post_parameters("value")(view))
     if method == "stack_page":
         # On SQLite, a transaction around the view would wait for the lock that the
         # hanging job may hold, or fail at once when it writes after reading.
-        return _never_atomic(view)
-    return view
-
-
-def _never_atomic(view: Callable[..., Any]) -> Callable[..., Any]:
-    """Exempt a view from ATOMIC_REQUESTS on every database."""
-    for alias in connections:
-        view = transaction.non_atomic_requests(using=alias)(view)
+        return never_atomic(view)
     return view

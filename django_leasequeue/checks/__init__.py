@@ -20,6 +20,7 @@ from django.core.management import find_commands, get_commands
 from django.db import Error as DatabaseError
 
 from django_leasequeue.conf import conf
+from django_leasequeue.db.errors import iter_chained_errors
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
@@ -108,7 +109,8 @@ def make_import_error_message(
     errors are therefore only a warning during `migrate`, `makemigrations` and similarly
     named commands, such as that of django-tenants.
     """
-    if not _is_caused_by_database(error):
+    causes = iter_chained_errors(error)
+    if not any(isinstance(one, DatabaseError | ObjectDoesNotExist) for one in causes):
         return make_check_message(id, message, hint)
     if any("migrat" in command for command in sys.argv[1:2]):
         return make_check_message(
@@ -121,13 +123,6 @@ def make_import_error_message(
         "If a table, column or row is missing, run 'manage.py migrate' first."
     )
     return make_check_message(id, message, f"{hint} {migrate_hint}")
-
-
-def _is_caused_by_database(error: BaseException | None) -> bool:
-    error_types = (DatabaseError, ObjectDoesNotExist)
-    while error is not None and not isinstance(error, error_types):
-        error = error.__cause__ or error.__context__
-    return error is not None
 
 
 def describe_error(error: Exception) -> str:

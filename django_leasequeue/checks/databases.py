@@ -19,6 +19,7 @@ from django_leasequeue.checks.pool_sizes import get_pool_sizes
 from django_leasequeue.checks.servers import (
     check_group_replication,
     check_server_product,
+    fetch_rows,
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.db.locks import reads_see_latest_commits
@@ -277,7 +278,7 @@ def _check_skip_locked(connection: Any) -> Iterator[CheckMessage]:
 def _check_journal_mode(connection: Any) -> Iterator[CheckMessage]:
     if connection.is_in_memory_db():
         return
-    [mode] = _fetch_row(connection, "PRAGMA journal_mode")
+    [[mode]] = fetch_rows(connection, "PRAGMA journal_mode")
     if mode != "wal":
         yield make_check_message(
             "W105",
@@ -316,7 +317,7 @@ def _check_connection_pooler(connection: Any) -> Iterator[CheckMessage]:
 
 
 def _check_connection_charset(connection: Any) -> Iterator[CheckMessage]:
-    charsets = _fetch_row(
+    [charsets] = fetch_rows(
         connection, "SELECT @@character_set_client, @@character_set_connection"
     )
     if set(charsets) != {"utf8mb4"}:
@@ -332,13 +333,13 @@ def _check_connection_charset(connection: Any) -> Iterator[CheckMessage]:
 def _check_table_charsets(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
     # Only text columns are checked. JSON columns are always utf8mb4, or BINARY where
     # MariaDB stores them compressed.
-    charsets = _fetch_column(
+    charsets = fetch_rows(
         connection,
         "SELECT DISTINCT character_set_name FROM information_schema.columns "
         "WHERE table_schema = DATABASE() AND table_name IN %s AND character_set_name <> ''",
         tables,
-    ) or _fetch_row(connection, "SELECT @@character_set_database")
-    limited_charsets = sorted({*charsets} - {"utf8mb4"})
+    ) or fetch_rows(connection, "SELECT @@character_set_database")
+    limited_charsets = sorted({name for [name] in charsets} - {"utf8mb4"})
     if limited_charsets:
         yield make_check_message(
             "W110",
@@ -351,13 +352,13 @@ def _check_table_charsets(connection: Any, tables: list[str]) -> Iterator[CheckM
 
 
 def _check_storage_engine(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
-    engines = _fetch_column(
+    engines = fetch_rows(
         connection,
         "SELECT DISTINCT engine FROM information_schema.tables "
         "WHERE table_schema = DATABASE() AND table_name IN %s",
         tables,
     )
-    other_engines = sorted(set(engines) - {"InnoDB"})
+    other_engines = sorted({name for [name] in engines} - {"InnoDB"})
     if other_engines:
         yield make_check_message(
             "E102",
@@ -366,18 +367,6 @@ def _check_storage_engine(connection: Any, tables: list[str]) -> Iterator[CheckM
             "jobs of a rolled-back transaction would be run.",
             "Run ALTER TABLE … ENGINE=InnoDB on each of these tables.",
         )
-
-
-def _fetch_row(connection: Any, statement: str) -> tuple[Any, ...]:
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
-        return cursor.fetchone()
-
-
-def _fetch_column(connection: Any, statement: str, tables: list[str]) -> list[str]:
-    with connection.cursor() as cursor:
-        cursor.execute(statement, [tables])
-        return [row[0] for row in cursor.fetchall()]
 
 
 # --- Checks for columns that differ from what the migrations create
@@ -390,9 +379,7 @@ def check_column_collations(
     if connection.vendor != "mysql":
         return
     by_name = {model._meta.db_table: model for model in tables}
-    with connection.cursor() as cursor:
-        cursor.execute(_NON_BINARY_COLUMNS_SQL, [list(by_name)])
-        inexact_columns = set(cursor.fetchall())
+    inexact_columns = fetch_rows(connection, _NON_BINARY_COLUMNS_SQL, list(by_name))
     for table, model in by_name.items():
         fields: list[Any] = [
             field

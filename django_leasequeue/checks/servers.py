@@ -38,13 +38,19 @@ _UNSUPPORTED_SERVERS = (
 _SYNCHRONOUS_CONSISTENCY_LEVELS = {"BEFORE", "AFTER", "BEFORE_AND_AFTER"}
 
 
+def fetch_rows(connection: Any, sql: str, *params: Any) -> list[Any]:
+    """Run a query and return its rows."""
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params or None)
+        return cursor.fetchall()
+
+
 def check_server_product(connection: Any) -> CheckMessage | None:
     """Return an error if the server only imitates PostgreSQL or MySQL, without their locks."""
     if connection.vendor not in _VERSION_SQL_BY_VENDOR:
         return None
-    with connection.cursor() as cursor:
-        cursor.execute(_VERSION_SQL_BY_VENDOR[connection.vendor])
-        version = " ".join(map(str, cursor.fetchone())).lower()
+    [row] = fetch_rows(connection, _VERSION_SQL_BY_VENDOR[connection.vendor])
+    version = " ".join(map(str, row)).lower()
     for name in _UNSUPPORTED_SERVERS:
         if name.lower() in version:
             return make_check_message(

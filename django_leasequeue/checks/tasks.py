@@ -50,9 +50,8 @@ def get_task_modules() -> list[str]:
     try:
         return [*registry.get_app_task_module_names(), *conf.task_modules]
     except ImproperlyConfigured:
-        return (
-            registry.get_app_task_module_names()
-        )  # check_settings() reports the invalid setting.
+        # check_settings() reports the invalid setting.
+        return registry.get_app_task_module_names()
 
 
 def _load_tasks() -> list[TaskOptions]:

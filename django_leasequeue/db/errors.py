@@ -423,7 +423,7 @@ def _iter_chained_database_errors(error: BaseException) -> Iterator[tuple[Error,
             yield current, connection
 
 
-def iter_chained_errors(error: BaseException) -> Iterator[BaseException]:
+def iter_chained_errors(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an exception, and all exceptions in its chain or group."""
     stack: list[BaseException | None] = [error]
     seen = set()

@@ -380,3 +380,10 @@ def is_same_database_in_subprocess(connection: Any) -> bool:
         return False
     name = str(connection.settings_dict.get("NAME") or "")
     return _database_names_at_startup.get(connection.alias, name) == name
+
+
+def never_atomic(view: Callable[..., Any]) -> Callable[..., Any]:
+    """Exempt a view from ATOMIC_REQUESTS on every database."""
+    for alias in connections:
+        view = transaction.non_atomic_requests(using=alias)(view)
+    return view

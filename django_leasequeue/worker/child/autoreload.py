@@ -9,9 +9,8 @@ from pathlib import Path
 
 from django.utils.autoreload import iter_all_python_module_files
 
-from django_leasequeue.worker.threads import (
-    BackgroundThread,
-)
+from django_leasequeue.db.errors import iter_chained_errors
+from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds between checks for changed files, the same as Django's StatReloader.
 _FILE_POLL_INTERVAL_SECONDS = 1.0
@@ -63,16 +62,9 @@ class FileWatcher(BackgroundThread):
         return next(filter(_module_exists, self._missing_modules), None)
 
 
-def _iter_exception_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception and its chained causes."""
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
-
-
 def _iter_traceback_files(error: BaseException | None) -> Iterator[str]:
     """Yield the files in an exception's traceback, which may be missing from sys.modules."""
-    for cause in _iter_exception_chain(error):
+    for cause in iter_chained_errors(error):
         for frame, _ in traceback.walk_tb(cause.__traceback__):
             yield frame.f_code.co_filename
         if isinstance(cause, SyntaxError) and cause.filename:
@@ -81,7 +73,7 @@ def _iter_traceback_files(error: BaseException | None) -> Iterator[str]:
 
 def _iter_missing_module_names(error: BaseException | None) -> Iterator[str]:
     """Yield the names of modules whose absence may have caused an ImportError."""
-    for cause in _iter_exception_chain(error):
+    for cause in iter_chained_errors(error):
         if isinstance(cause, ImportError) and cause.name:
             yield cause.name
             # name_from is "tasks" in "from shop import tasks". Python 3.11 doesn't set it.
