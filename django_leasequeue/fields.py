@@ -15,9 +15,8 @@ from django.db.models import Expression
 from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.private_api.querysets import is_compiling_subquery
-from django_leasequeue.utils import typed_json
 
 if TYPE_CHECKING:
     # Without type arguments, django-stubs takes a TextField's values for strings.

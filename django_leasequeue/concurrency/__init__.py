@@ -22,7 +22,7 @@ from string import Formatter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, to_seconds
-from django_leasequeue.utils.typed_json import SCALAR_CLASSES
+from django_leasequeue.typed_json import SCALAR_CLASSES
 from django_leasequeue.utils.validation import (
     MAX_INTEGER,
     check_integer,

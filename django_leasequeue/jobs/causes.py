@@ -1,4 +1,4 @@
-"""The names by which earlier releases pickled the result of why(). See why/causes.py."""
+"""The names under which the result of why() is pickled. See why/causes.py."""
 
 from django_leasequeue.jobs.why.causes import Cause, CauseKind
 

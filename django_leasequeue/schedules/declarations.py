@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import IntegrityError
 from django.db.models import Count, F, Max, QuerySet
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.db import DatabaseNow, routing
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
@@ -52,7 +52,6 @@ from django_leasequeue.schedules.renames import (
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.loggers import PackageLogger
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import LeaseQueueError
@@ -23,7 +23,7 @@ from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.tasks.values.annotations import Choice, TaskAnnotations
 from django_leasequeue.tasks.values.arguments import dump_typed_arguments
 from django_leasequeue.tasks.values.redaction import Secrets
-from django_leasequeue.utils import typed_json, user_code
+from django_leasequeue.utils import user_code
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import JobQuerySet

@@ -1,1 +1,1 @@
-"""Helpers for text, times, JSON and logging. They know nothing of jobs, and send no queries."""
+"""Helpers for text, times and logging. They know nothing of jobs, and send no queries."""

@@ -33,6 +33,7 @@ from django_leasequeue import (
     db,
     outcomes,
     task,
+    typed_json,
 )
 from django_leasequeue.concurrency import get_job_limits
 from django_leasequeue.exceptions import (
@@ -48,7 +49,6 @@ from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.states import Blocked, StepKind
 from django_leasequeue.steps.records import check_lease
 from django_leasequeue.steps.run.queries import BaseStepStore
-from django_leasequeue.utils import typed_json
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.workflows import predecessors
 from tests.model import reference

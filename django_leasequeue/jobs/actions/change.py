@@ -20,7 +20,7 @@ from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 from django.db.models.functions import Least
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
@@ -63,7 +63,6 @@ from django_leasequeue.tasks.job_spec import (
 from django_leasequeue.tasks.options import check_priority
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.utils.validation import check_integer, check_queue_name
 

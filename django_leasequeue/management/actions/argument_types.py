@@ -10,9 +10,9 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+from django_leasequeue import typed_json
 from django_leasequeue.tasks.manual import ManualTask, list_values
 from django_leasequeue.tasks.values.annotations import mark_without_annotations
-from django_leasequeue.utils import typed_json
 
 _MAX_LISTED_VALUES = 20
 # How to write a value of each of ManualTask.known_classes.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from django.db.models import Q, QuerySet
 
-from django_leasequeue import history
+from django_leasequeue import history, typed_json
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.fields import DATABASE_NOW, BrokenJSON, JSONTextField
 from django_leasequeue.history import Event
@@ -53,7 +53,6 @@ from django_leasequeue.steps.reports import (
     remove_kind_prefix,
 )
 from django_leasequeue.tasks import registry
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.time_formats import (
     format_duration,
     format_local_time,

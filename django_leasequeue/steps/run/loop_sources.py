@@ -16,7 +16,7 @@ from zlib import crc32
 from django.db import OperationalError, connections, transaction
 from django.db.models import AutoField, Manager, Model, QuerySet
 
-from django_leasequeue import clock, db
+from django_leasequeue import clock, db, typed_json
 from django_leasequeue.conf import conf
 from django_leasequeue.private_api.querysets import (
     get_ordering,
@@ -31,7 +31,6 @@ from django_leasequeue.steps.records import read_results
 from django_leasequeue.steps.run import objects
 from django_leasequeue.steps.run.generators import WaitGenerator, call_sync
 from django_leasequeue.steps.run.queries import StepQueries
-from django_leasequeue.utils import typed_json
 
 # A page is full once it has this many primary keys, or this many bytes of other items.
 KEYS_PER_PAGE, BYTES_PER_PAGE = 1000, 100_000

@@ -20,8 +20,9 @@ from functools import cached_property, partial
 from types import NoneType, UnionType
 from typing import Any, ForwardRef, NamedTuple, get_args, get_origin
 
-from django_leasequeue.utils import typed_json, user_code
-from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue import typed_json
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue.utils import user_code
 
 # The types of enum values that are stored. A member with any other value is stored by name.
 _ENUM_VALUE_TYPES = (NoneType, bool, int, float, str, *typed_json.SCALAR_CLASSES)

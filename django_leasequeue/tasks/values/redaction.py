@@ -19,8 +19,9 @@ from uuid import UUID
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy
 
+from django_leasequeue import typed_json
 from django_leasequeue.fields import decode_json_column
-from django_leasequeue.utils import typed_json, user_code
+from django_leasequeue.utils import user_code
 
 # The placeholder that is displayed instead of a hidden value.
 REDACTED_PLACEHOLDER = "[hidden]"

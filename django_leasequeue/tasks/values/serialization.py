@@ -32,9 +32,9 @@ from django.http import HttpRequest
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
-from django_leasequeue.utils import typed_json
+from django_leasequeue import typed_json
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils.storable_text import find_unstorable_character
-from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 
 # Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
 # their size checked first, because a list that repeats one long string is small in

@@ -10,8 +10,8 @@ from django.utils import timezone
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from django_leasequeue import typed_json
 from django_leasequeue.clock import MAX_DURATION_SECONDS
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.parsing import (
     get_non_duration_meaning,
     parse_duration,

@@ -10,7 +10,8 @@ deliberately invalid JSON, for two reasons:
   unchanged. A tag inside valid JSON would reach their tasks as a dict.
 
 The name before the parenthesis is looked up in _SCALAR_TYPES, and is never imported or
-called. Any other name is loaded as an AnnotatedValue.
+called. Any other name is loaded as an AnnotatedValue. A pickled job refers to that class
+by its path, so this module must not move.
 """
 
 import json
