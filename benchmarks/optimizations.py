@@ -33,6 +33,13 @@ OPTIMIZATIONS = {
     "JSON encoder": Optimization(
         "sqlite", "dispatch many", "tasks.values.serialization.try_dump_flat"
     ),
+    "series insert": Optimization(
+        "sqlite", "dispatch many", "managers.can_dispatch_as_series"
+    ),
+    # Without a series, there is no series insert either.
+    "series validation and insert": Optimization(
+        "sqlite", "dispatch many", "tasks.series._can_reuse_prepared_job"
+    ),
 }
 
 
