@@ -275,6 +275,26 @@ def limit_busy_timeout(
             cursor.execute(f"PRAGMA busy_timeout = {previous_timeout}")
 
 
+@contextmanager
+def limit_mysql_timeout(
+    connection: BaseDatabaseWrapper, variable: str, seconds: float
+) -> Iterator[None]:
+    """Set a timeout of a MySQL or MariaDB session for the block. Elsewhere, do nothing."""
+    if connection.vendor != "mysql":
+        yield
+        return
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT @@SESSION.{variable}")
+        (previous_timeout,) = cursor.fetchone()
+        try:
+            cursor.execute(f"SET SESSION {variable} = {math.ceil(seconds)}")
+            yield
+        finally:
+            # Don't hide the block's error if the connection is lost.
+            with suppress(Error):
+                cursor.execute(f"SET SESSION {variable} = {previous_timeout}")
+
+
 def with_lock_timeout(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
     """Return a queryset whose update() waits at most `seconds` for a lock on PostgreSQL.
 

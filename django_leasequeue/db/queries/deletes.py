@@ -10,9 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
     AbstractContextManager,
     ExitStack,
-    contextmanager,
     nullcontext,
-    suppress,
 )
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -47,7 +45,10 @@ from django_leasequeue.db.locks import (
     write_transaction,
 )
 from django_leasequeue.db.meta import APP_LABEL
-from django_leasequeue.db.transactions import atomic_with_lock_timeout
+from django_leasequeue.db.transactions import (
+    atomic_with_lock_timeout,
+    limit_mysql_timeout,
+)
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.private_api.querysets import raw_delete
 
@@ -117,7 +118,9 @@ def _delete_batch(
 ) -> set[int]:
     """Lock and delete one batch of jobs in a single transaction. See delete_jobs()."""
     with (
-        _short_mysql_lock_timeout(rows.db),
+        limit_mysql_timeout(
+            connections[rows.db], "innodb_lock_wait_timeout", _LOCK_TIMEOUT_SECONDS
+        ),
         write_transaction(rows),
         _short_postgresql_lock_timeout(rows.db),
     ):
@@ -256,27 +259,6 @@ def can_delete_during_insert_conflict(using: str) -> bool:
     keeps the existing row's index entry locked until its transaction ends.
     """
     return connections[using].vendor != "mysql"
-
-
-@contextmanager
-def _short_mysql_lock_timeout(using: str) -> Iterator[None]:
-    """Limit lock waits to one second on MySQL and MariaDB, where it is a session setting."""
-    connection = connections[using]
-    if connection.vendor != "mysql":
-        yield
-        return
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT @@SESSION.innodb_lock_wait_timeout")
-        previous_timeout = cursor.fetchone()[0]
-        cursor.execute(
-            f"SET SESSION innodb_lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}"
-        )
-    try:
-        yield
-    finally:
-        # If the connection was lost, there is no setting to restore.
-        with suppress(Error), connection.cursor() as cursor:
-            cursor.execute(f"SET SESSION innodb_lock_wait_timeout = {previous_timeout}")
 
 
 def _short_postgresql_lock_timeout(using: str) -> AbstractContextManager[None]:

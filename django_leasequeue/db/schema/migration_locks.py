@@ -4,12 +4,11 @@ Every query on a table queues up behind a statement that waits for the table's l
 that statement waited until the end of a dump, requests would hang and leases expire.
 """
 
-import math
 import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -24,6 +23,7 @@ from django_leasequeue.db.snapshots.snapshot_holders import get_blocking_session
 from django_leasequeue.db.transactions import (
     atomic_with_lock_timeout,
     limit_busy_timeout,
+    limit_mysql_timeout,
 )
 
 T = TypeVar("T")
@@ -188,23 +188,10 @@ def wait_for_sqlite(using: str, plan: Any = None, **kwargs: Any) -> None:
             cursor.execute("ROLLBACK")
 
 
-@contextmanager
-def _limit_lock_wait(connection: Any, seconds: float) -> Iterator[None]:
-    """Limit the block's waits for a table's lock, and leave the session as it was."""
+def _limit_lock_wait(connection: Any, seconds: float) -> AbstractContextManager[None]:
+    """Limit a block's waits for a table's lock, and leave the session as it was."""
     if connection.vendor == "postgresql":
-        with atomic_with_lock_timeout(connection.alias, seconds):
-            yield
-    elif connection.vendor == "sqlite":
-        with limit_busy_timeout(connection, seconds):
-            yield
-    else:
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT @@SESSION.lock_wait_timeout")
-            previous, sql = cursor.fetchone(), "SET SESSION lock_wait_timeout = %s"
-            try:
-                cursor.execute(sql, [math.ceil(seconds)])
-                yield
-            finally:
-                # Don't hide the block's error if the connection is lost.
-                with suppress(Error):
-                    cursor.execute(sql, previous)
+        return atomic_with_lock_timeout(connection.alias, seconds)
+    if connection.vendor == "sqlite":
+        return limit_busy_timeout(connection, seconds)
+    return limit_mysql_timeout(connection, "lock_wait_timeout", seconds)
