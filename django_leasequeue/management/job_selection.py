@@ -6,7 +6,6 @@ and the parsed options.
 
 import contextlib
 from argparse import ArgumentParser
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import reduce
 from operator import or_
@@ -31,8 +30,7 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.queues.queue_selection import (
-    find_unknown_queues,
-    unknown_queue_message,
+    get_unknown_queue_warnings,
 )
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -178,13 +176,8 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
     The first two aren't checked if the project's tasks can't be imported.
     """
     arguments = context.arguments
-    with contextlib.suppress(Exception):
-        registry.autodiscover()
-        if arguments["task"] is not None:
-            try:
-                registry.resolve(arguments["task"])
-            except UnknownTask as error:
-                context.stderr.write_text(str(error))
+    if arguments["task"] is not None:
+        warn_about_unknown_task(context, arguments["task"])
     if arguments["queue"] is not None:
         for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
             context.stderr.write_text(text)
@@ -195,14 +188,14 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
         )
 
 
-def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
-    """Return a warning for each unknown queue name, or [] if the tasks can't be imported."""
+def warn_about_unknown_task(context: CommandContext, name: str) -> None:
+    """Warn if no task is registered under this name."""
+    # Importing the project's tasks may raise any exception.
     with contextlib.suppress(Exception):
-        registry.autodiscover()
-        return [
-            unknown_queue_message(name) for name in find_unknown_queues(names, jobs)
-        ]
-    return []
+        try:
+            registry.resolve(name)
+        except UnknownTask as error:
+            context.stderr.write_text(str(error))
 
 
 def usage_error(message: str) -> CommandError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -119,6 +120,17 @@ def find_unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
         for name in names
         if name not in known and not jobs.filter(queue=name).exists()
     ]
+
+
+def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
+    """Return a warning for each unknown queue name, or [] if the tasks can't be imported."""
+    # The process may not have imported all task modules yet, and importing them may fail.
+    with suppress(Exception):
+        registry.autodiscover()
+        return [
+            unknown_queue_message(name) for name in find_unknown_queues(names, jobs)
+        ]
+    return []
 
 
 def unknown_queue_message(name: str) -> str:

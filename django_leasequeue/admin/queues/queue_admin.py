@@ -1,6 +1,5 @@
 """List queues in the admin, and pause and resume them."""
 
-import contextlib
 from functools import partial
 from typing import Any
 
@@ -36,10 +35,9 @@ from django_leasequeue.models import Job, Queue
 from django_leasequeue.models.queue import read_queue_rows
 from django_leasequeue.queues.queue_pauses import IS_PAUSED, describe_global_pause
 from django_leasequeue.queues.queue_selection import (
-    find_unknown_queues,
     get_declared_queues,
+    get_unknown_queue_warnings,
 )
-from django_leasequeue.tasks import registry
 from django_leasequeue.utils import time_formats
 from django_leasequeue.utils.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 
@@ -466,7 +464,8 @@ class QueueAdmin(ReadOnlyAdmin):
         else:
             text = _("The queue “%(name)s” was already paused.")
             self.message_user(request, text % {"name": obj.name}, messages.WARNING)
-        if obj.name != db.GLOBAL_PAUSE and _queue_name_may_be_misspelt(obj.name):
+        jobs = Job.objects.using(router.db_for_write(Queue))
+        if obj.name != db.GLOBAL_PAUSE and get_unknown_queue_warnings([obj.name], jobs):
             text = _(
                 "No task, setting or job uses the queue “%(name)s”. Check the spelling."
             )
@@ -480,12 +479,3 @@ class QueueAdmin(ReadOnlyAdmin):
     ) -> HttpResponse:
         """Redirect to the list without Django's "added" message; save_model() shows its own."""
         return self.response_post_save_add(request, obj)
-
-
-def _queue_name_may_be_misspelt(name: str) -> bool:
-    # A web process may not have imported all task modules yet, and importing them may fail.
-    with contextlib.suppress(Exception):
-        registry.autodiscover()
-        jobs = Job.objects.using(router.db_for_write(Queue))
-        return bool(find_unknown_queues([name], jobs))
-    return False

@@ -33,13 +33,13 @@ from django_leasequeue.management.job_selection import (
     apply_error_filter,
     filter_jobs,
     get_error_filter,
-    get_unknown_queue_warnings,
     has_filters,
     usage_error,
     warn_about_misspelt_filters,
 )
 from django_leasequeue.management.reports.job_errors import print_selected_causes
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.steps.reports import current_wait_expression
 from django_leasequeue.worker.reporting.log import plural

@@ -15,11 +15,11 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
-    get_unknown_queue_warnings,
     usage_error,
 )
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Job
+from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.tasks.manual import DispatchRefused, ManualTask, get_manual_task
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.utils.parsing import parse_json

@@ -17,10 +17,10 @@ from django_leasequeue.management.arguments import (
     validate_nonempty_argument,
     validate_queue_name_argument,
 )
-from django_leasequeue.management.job_selection import get_unknown_queue_warnings
 from django_leasequeue.management.terminal import TerminalWriter, format_error, to_json
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
+from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.connections.statement_timeout import (
     temporary_statement_timeout,

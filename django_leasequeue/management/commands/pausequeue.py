@@ -20,7 +20,6 @@ from django_leasequeue.management.arguments import (
     get_database_alias,
 )
 from django_leasequeue.management.job_selection import (
-    get_unknown_queue_warnings,
     usage_error,
 )
 from django_leasequeue.management.pause_wait import (
@@ -33,6 +32,7 @@ from django_leasequeue.management.terminal import (
     get_system_username,
 )
 from django_leasequeue.models import Job, Queue, Worker
+from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.utils.parsing import (
     get_non_duration_meaning,
     is_duration,

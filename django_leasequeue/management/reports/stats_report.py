@@ -17,6 +17,7 @@ from django_leasequeue.management.job_selection import (
     add_common_arguments,
     get_task_name_and_aliases,
     usage_error,
+    warn_about_unknown_task,
 )
 from django_leasequeue.management.reports import task_times
 from django_leasequeue.monitoring import (
@@ -131,7 +132,8 @@ def show_stats(context: CommandContext) -> str | None:
     history = read_task_history(
         context.database, PERIODS[options["period"]], task, options["queue"]
     )
-    task_times.warn_about_misspelt_task(context, history)
+    if options["task"] is not None and not history.tasks[0].has_runs:
+        warn_about_unknown_task(context, options["task"])
     usages = [worker.usage for worker in stats.workers if worker.is_live]
     if context.wants_json:
         times = task_times.history_as_dict(history, options["limit"])

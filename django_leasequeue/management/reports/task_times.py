@@ -1,9 +1,7 @@
 """The part of `manage.py jobs stats` that compares each task with the period before."""
 
-import contextlib
 from typing import Any
 
-from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.management.job_selection import CommandContext
 from django_leasequeue.monitoring.runs.run_counts import (
     MAX_QUEUE_TASK_PAIRS,
@@ -16,7 +14,6 @@ from django_leasequeue.monitoring.runs.task_history import (
     TaskHistory,
     count_failures,
 )
-from django_leasequeue.tasks import registry
 from django_leasequeue.utils.time_formats import (
     format_estimated_duration,
     format_local_time,
@@ -87,19 +84,6 @@ def print_history(
         out.write_text(
             "Some times are rough, because an earlier release counted their runs."
         )
-
-
-def warn_about_misspelt_task(context: CommandContext, history: TaskHistory) -> None:
-    """Warn if --task names a task that is neither registered nor has any runs."""
-    name = context.arguments["task"]
-    if name is None or history.tasks[0].has_runs:
-        return
-    # Importing the project's tasks may raise any exception.
-    with contextlib.suppress(Exception):
-        try:
-            registry.resolve(name)
-        except UnknownTask as error:
-            context.stderr.write_text(str(error))
 
 
 def _task_as_dict(history: TaskHistory, task: TaskComparison) -> dict[str, Any]:
