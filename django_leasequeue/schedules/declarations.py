@@ -36,6 +36,7 @@ from django.db.models import Count, F, Max, QuerySet
 
 from django_leasequeue import db, typed_json
 from django_leasequeue.db import DatabaseNow, routing
+from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
     CODE_CONFIRMATION_TIMEOUT,
@@ -556,10 +557,7 @@ class ScheduleSynchronizer:
 
 def _enumerate_batches(names: list[str]) -> Iterator[tuple[int, list[str]]]:
     """Split names into batches, and return (index, batch) pairs."""
-    return enumerate(
-        names[start : start + SCHEDULE_SYNC_BATCH_SIZE]
-        for start in range(0, len(names), SCHEDULE_SYNC_BATCH_SIZE)
-    )
+    return enumerate(split_into_batches(names, SCHEDULE_SYNC_BATCH_SIZE))
 
 
 def is_declared_in_code(row: Schedule) -> bool:

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
 from typing import Any, NamedTuple
 
+from django_leasequeue.db.errors import iter_chained_errors
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.tasks import registry
 from django_leasequeue.utils.storable_text import make_storable_text
@@ -312,21 +313,12 @@ def clear_traceback_locals(error: BaseException) -> None:
     The variables may hold a lot of memory, or objects that are only closed when their
     last reference goes away, such as a partly read cursor.
     """
-    pending: list[BaseException | None] = [error]
-    seen = set[int]()
     # Exception classes are user code, so reading their attributes may raise anything.
     with contextlib.suppress(BaseException):
-        while pending:
-            exc = pending.pop()
-            if exc is None or id(exc) in seen:
-                continue
-            seen.add(id(exc))
+        for exc in iter_chained_errors(error):
             # Don't use frame.clear(), which would close a coroutine that is still in
             # use elsewhere.
             set_traceback(exc, traceback_without_locals(exc.__traceback__))
-            pending += [exc.__cause__, exc.__context__]
-            if isinstance(exc, BaseExceptionGroup):
-                pending += exc.exceptions
 
 
 def set_traceback(error: BaseException, tb: TracebackType | None) -> None:

@@ -19,6 +19,7 @@ from django.db import connections
 
 from django_leasequeue import clock, db
 from django_leasequeue.jobs.leases.claimed_job import LeaseTerms
+from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.chores.chore import Chore, ChoreList
@@ -245,10 +246,7 @@ class LeaseKeeper:
         ]
         self._lease_table.postpone_renewal(stopped)
         due = [claim for claim in due if claim not in stopped]
-        batches = [
-            due[start : start + _RENEWAL_BATCH_SIZE]
-            for start in range(0, len(due), _RENEWAL_BATCH_SIZE)
-        ]
+        batches = list(split_into_batches(due, _RENEWAL_BATCH_SIZE))
         while batches:
             batch = batches.pop(0)
             try:
