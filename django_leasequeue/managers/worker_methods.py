@@ -42,7 +42,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         likely: object = None,
         memory: db.ClaimMemory | None = None,
     ) -> "ClaimResult":
-        """Claim up to `limit` due jobs for a worker. See jobs.claim.claim().
+        """Claim up to `limit` due jobs for a worker. See jobs.leases.claim.claim().
 
         `likely` is ignored, and only kept for backward compatibility.
         """
@@ -64,7 +64,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
 
     @alters_data
     def claim_job(self, pk: int, token: UUID, worker: str) -> ClaimedJob | None:
-        """Claim one specific job. See jobs.claim.claim_job()."""
+        """Claim one specific job. See jobs.leases.claim.claim_job()."""
         return on_demand.claim.claim_job(self._get_write_queryset(), pk, token, worker)
 
     @alters_data
@@ -110,17 +110,17 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
 
     @alters_data
     def renew(self, token: UUID) -> lease.RenewalResult:
-        """Renew the leases of the jobs claimed with this token. See jobs.lease."""
+        """Renew the leases of the jobs claimed with this token. See jobs.leases.lease."""
         return self.renew_all([token])[token]
 
     @alters_data
     def renew_all(self, tokens: list[UUID]) -> dict[UUID, lease.RenewalResult]:
-        """Renew the leases of the jobs claimed with any of these tokens. See jobs.lease."""
+        """Renew the leases of the jobs claimed with any of these tokens. See jobs.leases.lease."""
         return lease.renew(self._get_write_queryset(), tokens)
 
     @alters_data
     def renew_own(self, job: ClaimedJob) -> bool:
-        """Renew one job's lease from inside its task's transaction. See jobs.lease."""
+        """Renew one job's lease from inside its task's transaction. See jobs.leases.lease."""
         return lease.renew_in_task_transaction(self._get_write_queryset(), job)
 
     @alters_data
@@ -131,7 +131,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         with_writes: bool = False,
         recognise: bool = True,
     ) -> list["SettleResult"]:
-        """Store the outcomes of finished runs. See jobs.settle."""
+        """Store the outcomes of finished runs. See jobs.leases.settle."""
         return on_demand.settle.settle(
             self._get_write_queryset(), finished, with_writes, recognise
         )
@@ -146,7 +146,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         alone: bool = False,
         why: str | None = None,
     ) -> set[int]:
-        """Release the jobs claimed with this token back to the queue. See jobs.lease."""
+        """Release the jobs claimed with this token back to the queue. See jobs.leases.lease."""
         return lease.release(self._get_write_queryset(), token, ids, death, alone, why)
 
     @alters_data

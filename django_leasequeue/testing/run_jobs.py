@@ -57,7 +57,7 @@ from django_leasequeue.worker.run.outcome_writes import store_with_writes
 
 # The worker name that is stored on the jobs that a test runs.
 WORKER_NAME = "test"
-#: The outcome label of a simulated crash, in addition to the labels in worker.log.
+#: The outcome label of a simulated crash, in addition to the labels in worker.reporting.log.
 CRASHED = "crashed"
 #: The list of the innermost postpone_eager_jobs() block, or None outside of one.
 postponed_eager_jobs: ContextVar[list[tuple[str, int]] | None] = ContextVar(

@@ -1,6 +1,6 @@
 """The worker: the supervisor, its child processes, and the execution of a job.
 
-This module defines run_job(), which runs one job in the caller's process.
+Begin with child/loop.py. This module defines run_job(), which runs one job in the caller's process.
 """
 
 import contextlib
