@@ -145,11 +145,12 @@ class InProcessWorker:
                 with self._watch_for_stalls():
                     unfinished = self._run_job_loop()
             finally:
-                for run in self._held_runs.get_runs_without_locking():
+                runs = self._held_runs.get_runs_without_locking()
+                for run in runs:
                     run.job.is_abandoned = run.stored_outcome is None
                 started_jobs = {
                     (run.job.token, run.job.id)
-                    for run in self._held_runs.get_runs_without_locking()
+                    for run in runs
                     if run.job.run_began_at is not None
                 }
                 self._lease_keeper.release_jobs(None, None, started_jobs=started_jobs)

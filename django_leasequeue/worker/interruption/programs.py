@@ -102,10 +102,15 @@ def _select_running(pids: list[int], marks: set[int]) -> list[int]:
 
 
 def _is_running(pid: int) -> bool:
+    return read_process_state(pid) not in (None, "Z")  # "Z" is a zombie.
+
+
+def read_process_state(pid: int) -> str | None:
+    """Return the letter for a process's state in /proc, or None if it is unavailable."""
     with suppress(OSError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
-        # The state follows the name, which may contain any character. "Z" is a zombie.
-        return not file.read().rpartition(b")")[2].startswith(b" Z")
-    return False
+        # The state follows the name, which is in parentheses and may contain any character.
+        return file.read().rpartition(b") ")[2][:1].decode()
+    return None
 
 
 def _send_signal(pids: list[int], number: int) -> None:

@@ -284,22 +284,18 @@ class ChildPool:
 
     def start_child_for_isolated_jobs(self) -> None:
         """Schedule a child process for jobs that must run in isolation, unless one exists."""
-        if self._isolated_job_slot is not None:
-            self._isolated_job_slot.has_due_isolated_jobs = True
-            if self._isolated_job_slot.needs_no_more_children:
-                (
-                    self._isolated_job_slot.needs_no_more_children,
-                    self._isolated_job_slot.next_child_start_at,
-                ) = False, clock.now()
+        if (slot := self._isolated_job_slot) is not None:
+            slot.has_due_isolated_jobs = True
+            if slot.needs_no_more_children:
+                slot.needs_no_more_children = False
+                slot.next_child_start_at = clock.now()
 
     def stop_idle_isolated_child(self) -> None:
         """Stop the child process that runs isolated jobs if it has none left."""
-        child = (
-            None if self._isolated_job_slot is None else self._isolated_job_slot.child
-        )
+        slot = self._isolated_job_slot
         if (
-            self._isolated_job_slot
-            and child
+            slot
+            and (child := slot.child)
             and child.is_idle
             and not child.stop_requested
         ):
@@ -309,7 +305,7 @@ class ChildPool:
             if is_unused and is_new and self._was_isolated_child_unused:
                 return
             self._was_isolated_child_unused = is_unused
-            self._isolated_job_slot.has_due_isolated_jobs = False
+            slot.has_due_isolated_jobs = False
             child.stop_requested = True
             child.send(
                 {"do": "stop", "why": "no more jobs need a process of their own"}

@@ -19,6 +19,7 @@ from django_leasequeue.worker.child.__main__ import (
     build_child_command,
 )
 from django_leasequeue.worker.interruption.program_marks import set_mark
+from django_leasequeue.worker.interruption.programs import read_process_state
 from django_leasequeue.worker.messages import (
     JobKey,
     Message,
@@ -98,7 +99,7 @@ class ChildProcess:
             self._watchdog_file,
             self.pid,
             lambda: (
-                _read_process_state(self.pid)
+                read_process_state(self.pid)
                 in (_PROC_STATE_STOPPED, _PROC_STATE_TRACED)
             ),
         )
@@ -234,8 +235,7 @@ class ChildProcess:
             if run.deadline <= now
         ]
         self._add_dumped_stacks()
-        self.was_killed = True
-        self._process.kill()
+        self.kill_without_logging()
         jobs, reason = (
             [late.run.job_id for late in self.timed_out_runs],
             "did not exit in time",
@@ -281,7 +281,7 @@ class ChildProcess:
         ]
 
     def kill_without_logging(self) -> None:
-        """Send SIGKILL without logging, for a child that has no jobs it could finish."""
+        """Send SIGKILL without logging, as for a child that has no jobs it could finish."""
         self.was_killed = True
         self._process.kill()
 
@@ -355,16 +355,7 @@ class ChildProcess:
 
 def is_process_suspended(pid: int) -> bool:
     """Return whether a process is stopped by a signal, or False if /proc is unavailable."""
-    return _read_process_state(pid) == _PROC_STATE_STOPPED
-
-
-def _read_process_state(pid: int) -> str | None:
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return None
-    # The state follows the process name, which is in parentheses and may contain any character.
-    return stat.rpartition(")")[2].split()[0]
+    return read_process_state(pid) == _PROC_STATE_STOPPED
 
 
 def can_measure_memory() -> bool:

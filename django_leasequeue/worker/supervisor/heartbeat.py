@@ -20,8 +20,7 @@ from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.connections.statement_timeout import (
-    StatementTimeout,
-    remove_statement_timeout,
+    temporary_statement_timeout,
 )
 from django_leasequeue.worker.options import WorkerOptions
 
@@ -250,6 +249,5 @@ def _get_package_version() -> str:
 
 def delete_worker_row(name: str, database: str) -> None:
     """Delete a child's Worker row. The child calls this if its supervisor has died."""
-    with contextlib.suppress(Error), StatementTimeout(database):
+    with contextlib.suppress(Error), temporary_statement_timeout(database):
         _delete_workers(Worker.objects.using(database).filter(name=name))
-    remove_statement_timeout(database)

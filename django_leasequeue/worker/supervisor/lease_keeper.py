@@ -287,8 +287,8 @@ class LeaseKeeper:
                 )
             # Don't count overdue leases or locked rows as lost. A lease that is overdue
             # may still be renewed by the job's own open transaction.
-            lost = self._lease_table.pop_lost_job_ids(
-                claim, ids - renewed - overdue - busy
+            lost = self._lease_table.remove_jobs(
+                claim.token, ids - renewed - overdue - busy
             )
             for reason, lost_ids in self._group_by_loss_reason(lost).items():
                 self._listener.on_leases_lost(

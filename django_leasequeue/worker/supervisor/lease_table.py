@@ -112,17 +112,20 @@ class LeaseTable:
         with self._lock:
             self._claims_by_token.pop(token, None)
 
-    def remove_jobs(self, token: UUID, ids: Iterable[int]) -> None:
-        """Remove jobs whose outcomes are stored, and the token if it has no jobs left."""
+    def remove_jobs(self, token: UUID, ids: Iterable[int]) -> set[int]:
+        """Remove jobs that are finished or lost, and the token if it has no jobs left.
+
+        Return the ids that were still tracked.
+        """
         with self._lock:
             claim = self._claims_by_token.get(token)
             if claim is None or claim.leases_by_job_id is None:
-                return
-            for job_id in ids:
-                claim.leases_by_job_id.pop(job_id, None)
+                return set()
+            removed = {pk for pk in ids if claim.leases_by_job_id.pop(pk, None)}
             # `next_renewal_at` needs no update: it is already early enough for the remaining jobs.
             if not claim.leases_by_job_id:
                 del self._claims_by_token[token]
+            return removed
 
     def remove_child(self, child: Any) -> list[HeldClaim]:
         """Remove and return all claims of a child."""
@@ -217,19 +220,3 @@ class LeaseTable:
         with self._lock:
             for claim in claims:
                 claim.next_renewal_at = clock.now() + _RENEWAL_RETRY_DELAY_SECONDS
-
-    def pop_lost_job_ids(self, claim: HeldClaim, ids: set[int]) -> set[int]:
-        """Stop tracking the jobs in `ids`, because their leases were lost.
-
-        Return the ids that were still tracked. The other jobs have finished in the
-        meantime.
-        """
-        with self._lock:
-            terms = claim.leases_by_job_id or {}
-            lost = ids & terms.keys()
-            for job_id in lost:
-                del terms[job_id]
-            # `next_renewal_at` needs no update: it is already early enough for the remaining jobs.
-            if lost and not terms:
-                self._claims_by_token.pop(claim.token, None)
-            return lost

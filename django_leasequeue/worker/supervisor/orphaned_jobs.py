@@ -92,12 +92,10 @@ class OrphanedJobs:
             for held_claim in claims
             for term in (held_claim.leases_by_job_id or {}).values()
         ]
-        if any(claim.leases_by_job_id is None for claim in claims):
+        self._are_all_claimed_jobs_known = None not in held.values()
+        if not self._are_all_claimed_jobs_known:
             expiry_times.append(clock.now() + _ASSUMED_LEASE_SECONDS)
         self._leases_expire_at = max(expiry_times, default=0.0)
-        self._are_all_claimed_jobs_known = all(
-            claim.leases_by_job_id is not None for claim in claims
-        )
         self._retry_delay = _MIN_RETRY_DELAY_SECONDS
 
     @property

@@ -501,18 +501,11 @@ class Supervisor:
                 # Kill the remaining children now, since no other process will once the
                 # supervisor has exited.
                 child.kill()
-        if self._killed_runs_awaiting_callbacks:
+        if ids := [killed.job_id for killed in self._killed_runs_awaiting_callbacks]:
             logger.warning(
                 "No child process was left to call the callbacks of these killed runs: %s.",
-                ", ".join(
-                    str(killed.job_id)
-                    for killed in self._killed_runs_awaiting_callbacks
-                ),
-                extra={
-                    "job_ids": [
-                        killed.job_id for killed in self._killed_runs_awaiting_callbacks
-                    ]
-                },
+                ", ".join(map(str, ids)),
+                extra={"job_ids": ids},
             )
         remaining = max(self._exit_deadline - clock.now(), 0)
         self.is_database_responsive = self._lease_keeper.close(

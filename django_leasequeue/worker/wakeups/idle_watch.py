@@ -159,19 +159,15 @@ class ChangeDetectingSleep(IdleSleep):
         """Check the database for changes; return False if the worker should poll
         instead of sleeping.
         """
+        has_changed = self._has_database_changed()
         if not self._change_detector.counts_own_statements:
-            return not self._has_database_changed()
-        previous, self._last_change_marker = (
-            self._last_change_marker,
-            self._read_change_marker(),
-        )
+            return not has_changed
         # On MySQL and MariaDB, changes are detected through the server's query counter.
         # This worker has just polled, so the counter must have changed. If it hasn't, a
         # proxy may be answering instead of the server, and the counter can't be
         # trusted.
         self._is_change_detection_reliable = (
-            self._last_change_marker is not None
-            and self._last_change_marker != previous
+            self._last_change_marker is not None and has_changed
         )
         return True
 

@@ -120,7 +120,7 @@ def test_a_job_that_finished_meanwhile_is_not_lost(leases):
     hold(leases, (1, 30, 3), (2, 30, 3))
     [holding] = leases._claims_by_token.values()
     leases.remove_jobs(TOKEN, [1])
-    assert leases.pop_lost_job_ids(holding, {1, 2}) == {2}
+    assert leases.remove_jobs(holding.token, {1, 2}) == {2}
     assert leases.get_next_renewal_time() is None
 
 
