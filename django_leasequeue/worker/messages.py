@@ -432,11 +432,9 @@ class PipeToSupervisor:
     def __init__(
         self, sender: PipeSender, started_jobs: StartedJobsTable, drain: bool
     ) -> None:
-        self._sender, self._started_jobs, self._is_draining = (
-            sender,
-            started_jobs,
-            drain,
-        )
+        self._sender = sender
+        self._started_jobs = started_jobs
+        self._is_draining = drain
         # Set to False when the supervisor exits, since it then can't release this child's jobs.
         self.are_jobs_released_on_exit = True
 

@@ -289,10 +289,8 @@ class Claimer(JobSource):
         self._database_reachability.record_error(error)
         if self._unanswered_claim_sent_at is None:
             lost = db.is_connection_lost(error, connections[self._options.database])
-            self._unanswered_claim_sent_at, self._connection_lost_at = (
-                sent_at,
-                clock.now() if lost else None,
-            )
+            self._unanswered_claim_sent_at = sent_at
+            self._connection_lost_at = clock.now() if lost else None
         return self._database_retry.record_failure(error)
 
     def _handle_claim_result(self, token: UUID, claim: ClaimResult) -> None:
@@ -302,10 +300,8 @@ class Claimer(JobSource):
         job.
         """
         self._database_reachability.mark_reachable()
-        was_unanswered, lost_at = (
-            self._unanswered_claim_sent_at is not None,
-            self._connection_lost_at,
-        )
+        was_unanswered = self._unanswered_claim_sent_at is not None
+        lost_at = self._connection_lost_at
         self._unanswered_claim_sent_at = self._connection_lost_at = None
         if claim.jobs or not was_unanswered:
             # Reset the retry backoff, unless this was a retry that found nothing. A
@@ -339,11 +335,9 @@ class UnansweredClaimTracker:
         statement_timeout: StatementTimeout,
         supervisor_link: SupervisorLink,
     ) -> None:
-        self._database, self._statement_timeout, self._supervisor_link = (
-            database,
-            statement_timeout,
-            supervisor_link,
-        )
+        self._database = database
+        self._statement_timeout = statement_timeout
+        self._supervisor_link = supervisor_link
         self._database_retry = DatabaseRetry(
             "release the jobs of a failed claim", database
         )

@@ -249,11 +249,9 @@ class StallReporter:
         held_runs: HeldRuns,
         recover: Callable[[list[threading.Thread]], None],
     ) -> None:
-        self._watchdog_file, self._held_runs, self._recover_from_stall = (
-            file,
-            held_runs,
-            recover,
-        )
+        self._watchdog_file = file
+        self._held_runs = held_runs
+        self._recover_from_stall = recover
         self._has_reported_stall = False
 
     def __call__(self, stalled: list[ThreadWatch]) -> None:

@@ -52,10 +52,8 @@ class RunCounter(BackgroundChore):
         """Store the counts collected since the last report. On error, the next call retries."""
         self._send_pending_report()
         with self._lock:
-            counts, self._stats_by_queue_and_task = (
-                self._stats_by_queue_and_task,
-                defaultdict(RunStats),
-            )
+            counts = self._stats_by_queue_and_task
+            self._stats_by_queue_and_task = defaultdict(RunStats)
         if counts:
             self._unsent_report = run_counts.RunCountReport(self._database, counts)
             self._send_pending_report()

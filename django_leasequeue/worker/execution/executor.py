@@ -87,11 +87,9 @@ class Executor:
     ) -> None:
         self._database = options.database
         self._supervisor_link, self._held_runs = link, held_runs
-        self._stop_state, self._wake_worker_loop, self._database_reachability = (
-            stop,
-            wake,
-            reachability,
-        )
+        self._stop_state = stop
+        self._wake_worker_loop = wake
+        self._database_reachability = reachability
         self._is_stopping = lambda: stop.is_requested
         # The worker loop sets this. See JobContext.get_release_reason.
         self.get_release_reason: Callable[[], str | None] = lambda: None

@@ -87,10 +87,8 @@ class OutcomeWriter:
         has_backlog: Callable[[], bool],
         inbox: SimpleQueue[PendingOutcome | None] | None = None,
     ) -> None:
-        self._job_queryset, self._on_outcomes_stored = (
-            Job.objects.using(database),
-            on_outcomes_stored,
-        )
+        self._job_queryset = Job.objects.using(database)
+        self._on_outcomes_stored = on_outcomes_stored
         self._has_queued_jobs = has_backlog
         self._statement_timeout = StatementTimeout(database)
         self._database_retry = StallReportingRetry(

@@ -233,10 +233,8 @@ class _SupervisedTimeLimit(RunTimeLimit):
                 is_unchanged and kill_delay_seconds == self._kill_delay_seconds
             ):
                 return
-            self._kill_delay_seconds, self._reported_database_sessions = (
-                kill_delay_seconds,
-                sessions,
-            )
+            self._kill_delay_seconds = kill_delay_seconds
+            self._reported_database_sessions = sessions
             self._send_update_to_supervisor(kill_delay_seconds, sessions)
 
     def _on_database_session_opened(self) -> None:

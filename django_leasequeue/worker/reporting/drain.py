@@ -138,10 +138,8 @@ class DrainProgress:
     def __init__(self, display: ProgressDisplay | None = None) -> None:
         self.counts: Counter[str] = Counter()
         self._lock = threading.Lock()
-        self._display, self._has_display = (
-            display or ProgressDisplay(),
-            display is not None,
-        )
+        self._display = display or ProgressDisplay()
+        self._has_display = display is not None
 
     def add(self, label: str, number: int = 1) -> None:
         """Add `number` runs with this outcome label to the counts."""

@@ -146,10 +146,8 @@ class _OutputThreads:
         """
         # No lock is needed: a miscount only adds or skips one wait.
         if (now := clock.now()) >= self._wait_window_ends_at:
-            self._wait_window_ends_at, self._recent_log_wait_count = (
-                now + _WINDOW_SECONDS,
-                0,
-            )
+            self._wait_window_ends_at = now + _WINDOW_SECONDS
+            self._recent_log_wait_count = 0
         self._recent_log_wait_count += 1
         return self._recent_log_wait_count <= _MAX_WAITS_PER_WINDOW
 
@@ -305,10 +303,8 @@ def queued_output() -> Iterator[None]:
     global _queued_output_user_count, _active_output_threads, _leftover_output_threads
     with _lock:
         if _active_output_threads is None:
-            _active_output_threads, _leftover_output_threads = (
-                _leftover_output_threads or _OutputThreads(),
-                None,
-            )
+            _active_output_threads = _leftover_output_threads or _OutputThreads()
+            _leftover_output_threads = None
             loggers.enqueue_log_call = _active_output_threads.enqueue_log_line
             for foreign_logger in _active_output_threads.third_party_loggers:
                 # Insert the filter before the project's filters. Build a new list,

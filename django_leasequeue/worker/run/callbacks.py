@@ -148,11 +148,9 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
         on_done: Callable[[Run | KilledRun], None],
     ) -> None:
         super().__init__("leasequeue-callbacks", self._call_callbacks)
-        self._max_threads, self._database, self._on_done = (
-            max_threads,
-            database,
-            on_done,
-        )
+        self._max_threads = max_threads
+        self._database = database
+        self._on_done = on_done
         self._lock = threading.Lock()
         # Runs with unfinished callbacks, including those that are waiting for a thread.
         self._runs_with_pending_callbacks: set[Run | KilledRun] = set()

@@ -33,10 +33,8 @@ class ProgressWriter:
         self._database, self._statement_timeout = database, StatementTimeout(database)
         self._lock = threading.Lock()
         self._latest_progress_by_run: dict[Run, str] = {}
-        self._progress_reported_event, self._close_event = (
-            threading.Event(),
-            threading.Event(),
-        )
+        self._progress_reported_event = threading.Event()
+        self._close_event = threading.Event()
         self._thread: threading.Thread | None = None
 
     def put(self, run: Run, text: str) -> None:

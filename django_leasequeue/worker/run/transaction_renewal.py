@@ -149,10 +149,8 @@ def may_still_own_job(job: ClaimedJob, context: "JobContext") -> bool:
     """
     if context.database is None:
         return False
-    thread_connection, task_connection = (
-        connections[context.database],
-        context.connection,
-    )
+    thread_connection = connections[context.database]
+    task_connection = context.connection
     if not thread_connection.features.has_select_for_update:
         # On SQLite, a transaction that blocked the lease renewal also kept other
         # workers from claiming the job. So check whether the job's row still belongs to

@@ -43,10 +43,8 @@ class ChildSlot:
         self.number, self.remaining_job_quota = number, quota
         # Whether this slot is reserved for jobs that must run in isolation, and whether
         # any are due.
-        self.is_for_isolated_jobs, self.has_due_isolated_jobs = (
-            is_for_isolated_jobs,
-            False,
-        )
+        self.is_for_isolated_jobs = is_for_isolated_jobs
+        self.has_due_isolated_jobs = False
         self.child: ChildProcess | None = None
         # Replaced children that have stopped claiming but are still finishing their jobs.
         self.retiring_children: list[ChildProcess] = []

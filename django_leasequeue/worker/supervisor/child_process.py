@@ -236,10 +236,8 @@ class ChildProcess:
         ]
         self._add_dumped_stacks()
         self.kill_without_logging()
-        jobs, reason = (
-            [late.run.job_id for late in self.timed_out_runs],
-            "did not exit in time",
-        )
+        jobs = [late.run.job_id for late in self.timed_out_runs]
+        reason = "did not exit in time"
         if jobs:
             late = plural(
                 len(jobs),
@@ -319,10 +317,8 @@ class ChildProcess:
             parent_cleanup.callback(os.close, control_out)
             child_cleanup.callback(os.close, control_in)
             os.set_blocking(reports_in, False)
-            self._pipe_from_child, self._pipe_to_child = (
-                PipeReceiver(reports_in),
-                PipeSender(control_out),
-            )
+            self._pipe_from_child = PipeReceiver(reports_in)
+            self._pipe_to_child = PipeSender(control_out)
             self._started_jobs, started_jobs_fd = StartedJobsTable.create(
                 options.max_held_jobs
             )

@@ -60,10 +60,8 @@ class OrphanedJobs:
         self.child, self.crash_reason = child, crash_reason
         self._stalled_jobs = stalled_jobs
         if stalled_jobs is not None:
-            self.crash_reason, started_jobs = (
-                _STALL_CRASH_REASON,
-                started_jobs | stalled_jobs,
-            )
+            self.crash_reason = _STALL_CRASH_REASON
+            started_jobs = started_jobs | stalled_jobs
         # The ids of the jobs released so far, and of those that were cancelled by the release.
         self.released_job_ids: set[int] = set()
         self.cancelled_job_ids: set[int] = set()

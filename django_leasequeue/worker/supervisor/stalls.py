@@ -52,10 +52,8 @@ class StallMonitor:
                 self._watchdog_file.read_text().strip() or "The child wrote no stacks."
             )
             return StallReport("all threads", stacks, jobs=None)
-        before, self._last_heartbeat_count = (
-            self._last_heartbeat_count,
-            self._watchdog_file.heartbeat_count,
-        )
+        before = self._last_heartbeat_count
+        self._last_heartbeat_count = self._watchdog_file.heartbeat_count
         is_silent = (
             self._last_heartbeat_count != 0 and self._last_heartbeat_count == before
         )

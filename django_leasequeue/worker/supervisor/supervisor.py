@@ -392,11 +392,9 @@ class Supervisor:
         self._read_child_messages(slot, child)
         if child.message_pipe_fd in self._selector.get_map():
             self._selector.unregister(child.message_pipe_fd)
-        pause, crash_reason, started_jobs = (
-            0.0,
-            child.crash_reason,
-            child.get_started_jobs(),
-        )
+        pause = 0.0
+        crash_reason = child.crash_reason
+        started_jobs = child.get_started_jobs()
         stalled_jobs = None if crash_reason else child.get_stalled_jobs()
         if crash_reason is None and not child.timed_out_runs:
             child.record_stuck_runs()

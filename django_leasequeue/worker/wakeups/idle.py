@@ -307,10 +307,8 @@ class NotificationSleep(IdleSleep):
         """Enable or suspend notifications as needed, and wake the loop for extra polls."""
         now = clock.now()
         with self._lock:
-            asleep, is_overloaded = (
-                self._is_worker_asleep,
-                self._check_notification_overload(),
-            )
+            asleep = self._is_worker_asleep
+            is_overloaded = self._check_notification_overload()
         if (
             self._subscription_state is NotifyListenerState.SUSPENDED
             and now >= self._subscription_changed_at + self._notification_pause_seconds

@@ -70,10 +70,8 @@ class ChangeDetectingSleep(IdleSleep):
         self._last_change_marker: Hashable | None = None
         self._is_change_detection_reliable = True
         self._should_poll_again = False
-        self._poll_rate_tokens, self._poll_rate_tokens_updated_at = (
-            _MAX_POLL_BURST,
-            clock.now(),
-        )
+        self._poll_rate_tokens = _MAX_POLL_BURST
+        self._poll_rate_tokens_updated_at = clock.now()
         self._last_job_found_at = clock.now()
 
     @property
@@ -172,10 +170,8 @@ class ChangeDetectingSleep(IdleSleep):
         return True
 
     def _has_database_changed(self) -> bool:
-        previous, self._last_change_marker = (
-            self._last_change_marker,
-            self._read_change_marker(),
-        )
+        previous = self._last_change_marker
+        self._last_change_marker = self._read_change_marker()
         if self._last_change_marker is None:
             self._is_change_detection_reliable = False
         return self._last_change_marker != previous
@@ -194,10 +190,8 @@ class ChangeDetectingSleep(IdleSleep):
             return True
         now = clock.now()
         refill = (now - self._poll_rate_tokens_updated_at) * _POLLS_PER_SECOND
-        self._poll_rate_tokens, self._poll_rate_tokens_updated_at = (
-            min(self._poll_rate_tokens + refill, _MAX_POLL_BURST),
-            now,
-        )
+        self._poll_rate_tokens = min(self._poll_rate_tokens + refill, _MAX_POLL_BURST)
+        self._poll_rate_tokens_updated_at = now
         if self._poll_rate_tokens < 1:
             return False
         self._poll_rate_tokens -= 1
