@@ -243,8 +243,7 @@ class IndexShares(_SQLOperation):
     """Add the shares to the index on the claim token on MySQL and MariaDB.
 
     This does nothing on other databases. Jobs can be written while the index is built.
-    See db/queries/shares.py.
-    The operation is idempotent.
+    See db/queries/shares.py. The operation is idempotent.
     """
 
     _build_forwards_sql = db.index_shares_sql

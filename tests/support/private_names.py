@@ -161,9 +161,7 @@ NAMES_BY_TEST = {
         **at(ANYWHERE, "leaf_nodes"),
     },
     "test_squashed_migration_is_only_a_shortcut": at(
-        "private_api/squashed_migration.py",
-        """remove_replaced_nodes remove_replacement_node _migrate_all_forwards
-        check_replacements loader.replacements record_unapplied""",
+        "private_api/squashed_migration.py", "_migrate_all_forwards"
     ),
     # The rest of Django, and asgiref
     "test_has_receivers_follows_connect_and_disconnect": at(

@@ -1,7 +1,9 @@
 """Tests for the squashed migration, which a new database gets instead of 0001 to 0042."""
 
 import re
+import shutil
 import sys
+from importlib import import_module
 from io import StringIO
 from types import ModuleType
 
@@ -10,8 +12,8 @@ from django.core.management import call_command
 from django.db import connections, migrations
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import ProjectState
 
-from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.worker.connections.database_outage import (
     get_unapplied_migrations,
 )
@@ -35,12 +37,9 @@ def migrate(*args):
     return re.findall(r"pplying \w+\.(\w+)", run("migrate", *args, database="other"))
 
 
-def records():
-    return MigrationRecorder(connections["other"]).migration_qs.filter(app=APP)
-
-
 def recorded_names():
-    return sorted(record.name for record in records())
+    records = MigrationRecorder(connections["other"]).migration_qs.filter(app=APP)
+    return sorted(record.name for record in records)
 
 
 def catalog():
@@ -83,12 +82,14 @@ def test_both_ways_give_the_same_schema():
     with scratch_database(charset=charset, migrated=False):
         assert migrate(APP, "0042") == [SQUASHED]
         assert catalog() == expected
-        assert recorded_names() == expected_names == [*REPLACED, SQUASHED]
+        assert recorded_names() == expected_names == REPLACED
 
 
 def test_both_ways_give_the_same_state():
-    loader = MigrationLoader(None, replace_migrations=False)
-    old, new = (loader.project_state((APP, name)) for name in (REPLACED[-1], SQUASHED))
+    old, new = MigrationLoader(None).project_state((APP, REPLACED[-1])), ProjectState()
+    squashed = import_module(f"django_leasequeue.migrations._{SQUASHED}")
+    for operation in squashed.Migration.operations:
+        operation.state_forwards(APP, new)
     assert new.models == old.models
     for key, model in old.models.items():
         assert list(new.models[key].fields) == list(model.fields)
@@ -106,15 +107,21 @@ def test_new_database_can_be_downgraded_and_upgraded(empty_database):
     assert (catalog(), recorded_names()) == ({}, [])
 
 
-def test_database_of_the_previous_release_needs_no_migration(empty_database):
-    migrate(APP)
-    records().filter(name=SQUASHED).delete()
-    assert not {m.id for m in check_tables("other", [])} & {
-        f"{APP}.W111",
-        f"{APP}.W129",
-    }
-    assert migrate(APP, "--check") == migrate(APP) == migrate(APP, "--prune") == []
-    assert recorded_names() == [*NUMBERED, SQUASHED]
+def test_fake_records_every_migration(empty_database):
+    migrate(APP, "--fake")
+    assert (catalog(), recorded_names()) == ({}, NUMBERED)
+
+
+def test_copied_migrations_keep_their_edits(
+    empty_database, monkeypatch, settings, tmp_path
+):
+    copy = shutil.copytree(ROOT / "django_leasequeue/migrations", tmp_path / "copied")
+    with (copy / "0001_initial.py").open("a") as file:
+        file.write("Migration.operations = [migrations.RunPython(lambda *_: 1 / 0)]")
+    monkeypatch.syspath_prepend(tmp_path)
+    settings.MIGRATION_MODULES = {APP: "copied"}
+    with pytest.raises(ZeroDivisionError):
+        migrate(APP)
 
 
 @pytest.mark.parametrize("dependency", ["__first__", "0015_tally"])
@@ -129,19 +136,18 @@ def test_history_is_consistent_before_an_upgrade(own_migration, settings, depend
 
 def test_project_migration_can_precede_the_squashed_one(own_migration):
     own_migration.run_before = [(APP, "0001_initial")]
-    assert migrate("--fake") == ["own", SQUASHED, *LATER]
+    assert migrate() == ["own", SQUASHED, *LATER]
 
 
 def test_project_migration_keeps_its_place_between_two(own_migration):
     own_migration.dependencies = [(APP, NUMBERED[14])]
     own_migration.run_before = [(APP, NUMBERED[15])]
-    assert migrate("--fake") == [*NUMBERED[:15], "own", *NUMBERED[15:]]
+    assert migrate() == [*NUMBERED[:15], "own", *NUMBERED[15:]]
 
 
-@pytest.mark.parametrize("dependency", [REPLACED[-1], SQUASHED])
-def test_downgrade_reverses_dependent_migrations(own_migration, dependency):
-    own_migration.dependencies = [(APP, dependency)]
-    assert migrate("--fake") == [SQUASHED, *LATER, "own"]
+def test_downgrade_reverses_dependent_migrations(own_migration):
+    own_migration.dependencies = [(APP, REPLACED[-1])]
+    assert migrate() == [SQUASHED, *LATER, "own"]
     assert {*migrate(APP, "0041", "--fake")} == {"own", *NUMBERED[41:]}
 
 
@@ -149,11 +155,6 @@ def test_next_migration_follows_the_last_numbered_one():
     printed = run("makemigrations", APP, "--empty", "--dry-run", name="x", verbosity=3)
     assert f"{len(NUMBERED) + 1:04}_x.py" in printed
     assert NUMBERED[-1] in printed
-
-
-def test_sqlmigrate_prints_both_ways():
-    assert "idle_seconds" not in run("sqlmigrate", APP, "0001")
-    assert "idle_seconds" in run("sqlmigrate", APP, SQUASHED)
 
 
 @pytest.mark.slow
@@ -181,4 +182,4 @@ def test_interrupted_first_migrate_can_be_repeated(target, statement):
         ):
             migrate(APP, target)
         migrate(APP)
-        assert catalog() == expected
+        assert (catalog(), recorded_names()) == (expected, NUMBERED)

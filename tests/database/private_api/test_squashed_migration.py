@@ -1,4 +1,4 @@
-"""Tests for the hooks in Django's migration graph and executor."""
+"""Tests for the hook in Django's migration executor."""
 
 import pytest
 from django.db import connections
@@ -9,18 +9,15 @@ from tests.support.databases.scratch_database import scratch_database
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_squashed_migration_is_only_a_shortcut():
-    def migrate(name):
-        executor = MigrationExecutor(connections["other"], record)
-        assert squashed not in executor.loader.graph.nodes
-        executor.migrate([("leasequeue", name)], fake=True)
-        return executor.recorder.applied_migrations()
-
     def record(action, migration=None, fake=False):
         if action == "apply_start":
-            started.append((migration.app_label, migration.name))
+            started.append(str(migration))
 
-    squashed, started = ("leasequeue", "initial_squashed_0042"), []
+    started = []
     with scratch_database(migrated=False):
-        assert squashed in migrate("0042_worker_idle_seconds")
-        assert started == [squashed]
-        assert squashed not in migrate("0041_step_details")
+        executor = MigrationExecutor(connections["other"], record)
+        target = ("leasequeue", "0042_worker_idle_seconds")
+        executor.migrate([target])
+        assert started == ["leasequeue.initial_squashed_0042"]
+        recorded = list(executor.recorder.applied_migrations())
+        assert sorted(recorded) == executor.loader.graph.forwards_plan(target)

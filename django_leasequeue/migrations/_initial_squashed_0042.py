@@ -1,6 +1,6 @@
 """Create the schema of migrations 0001 to 0042 in one step, for a new database.
 
-The name has no leading number, so that "0001" and "__first__" still mean 0001_initial.
+The underscore hides this module from Django's loader. See private_api/squashed_migration.py.
 """
 
 import uuid
@@ -10,6 +10,7 @@ import django.db.models.deletion
 import django_leasequeue.db
 import django_leasequeue.fields
 from django.db import migrations, models
+from django.db.migrations.recorder import MigrationRecorder
 
 from django_leasequeue.operations import AddPartialIndex, IndexShares, IndexTokens, LeaveRoom, LockRetryMigration, NotifyWorkers, StampChanges, VacuumSooner
 
@@ -26,10 +27,22 @@ class CreateModelWithIndexes(migrations.CreateModel):
 
 
 class Migration(LockRetryMigration):
+    """A stand-in for the `replaced` migrations, which leaves their rows in django_migrations."""
 
-    initial = True
+    def __init__(self, replaced):
+        # Django records the last migration by this name, and apply() records the others.
+        *self.earlier, last = replaced
+        super().__init__(last.name, last.app_label)
 
-    replaces = [('leasequeue', '0001_initial'), ('leasequeue', '0002_notify'), ('leasequeue', '0003_queue'), ('leasequeue', '0004_leave_room'), ('leasequeue', '0005_step'), ('leasequeue', '0006_group'), ('leasequeue', '0007_schedule'), ('leasequeue', '0008_group_wait'), ('leasequeue', '0009_slots'), ('leasequeue', '0010_job_permissions'), ('leasequeue', '0011_run_job_permission'), ('leasequeue', '0012_release_and_arguments_permissions'), ('leasequeue', '0013_traces'), ('leasequeue', '0014_schedule_module'), ('leasequeue', '0015_tally'), ('leasequeue', '0016_modify_job_permission'), ('leasequeue', '0017_timeout_and_expiry'), ('leasequeue', '0018_declaration'), ('leasequeue', '0019_cheaper_checks'), ('leasequeue', '0020_dependency'), ('leasequeue', '0021_limits'), ('leasequeue', '0022_limited_index'), ('leasequeue', '0023_dashboard'), ('leasequeue', '0024_monitoring'), ('leasequeue', '0025_nonce_and_superseded_by'), ('leasequeue', '0026_group_members'), ('leasequeue', '0027_worker_stalled_at'), ('leasequeue', '0028_job_redelivered'), ('leasequeue', '0029_worker_usage'), ('leasequeue', '0030_manual_dispatch'), ('leasequeue', '0031_stack_request'), ('leasequeue', '0032_known_error'), ('leasequeue', '0033_index_links'), ('leasequeue', '0034_vacuum_sooner'), ('leasequeue', '0035_notify_queue'), ('leasequeue', '0036_stamp_changes'), ('leasequeue', '0037_waits_and_timed_pause'), ('leasequeue', '0038_timed_worker'), ('leasequeue', '0039_shares'), ('leasequeue', '0040_share_index'), ('leasequeue', '0041_step_details'), ('leasequeue', '0042_worker_idle_seconds')]
+    def __str__(self):
+        return 'leasequeue.initial_squashed_0042'
+
+    def apply(self, project_state, schema_editor):
+        state = super().apply(project_state, schema_editor)
+        recorder = MigrationRecorder(schema_editor.connection)
+        for migration in self.earlier:
+            recorder.record_applied(migration.app_label, migration.name)
+        return state
 
     operations = [
         CreateModelWithIndexes(
