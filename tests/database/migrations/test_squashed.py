@@ -86,9 +86,11 @@ def test_both_ways_give_the_same_schema():
 
 
 def test_both_ways_give_the_same_state():
-    old, new = MigrationLoader(None).project_state((APP, REPLACED[-1])), ProjectState()
+    loader = MigrationLoader(None)
+    old, new = loader.project_state((APP, REPLACED[-1])), ProjectState()
+    replaced = [loader.get_migration(APP, name) for name in REPLACED]
     squashed = import_module(f"django_leasequeue.migrations._{SQUASHED}")
-    for operation in squashed.Migration.operations:
+    for operation in squashed.Migration(replaced).operations:
         operation.state_forwards(APP, new)
     assert new.models == old.models
     for key, model in old.models.items():

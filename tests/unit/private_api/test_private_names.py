@@ -60,7 +60,7 @@ def read_package():
     uses, defined = defaultdict(set), defaultdict(set)
     for path in PACKAGE.rglob("*.py"):
         module = path.relative_to(PACKAGE).as_posix()
-        if module.startswith("migrations/"):
+        if module.startswith("migrations/0"):
             continue
         imports = {}
         for statement in ast.parse(path.read_text()).body:
