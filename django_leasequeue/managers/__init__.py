@@ -9,6 +9,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, Unpack
 
 from asgiref.sync import sync_to_async
@@ -210,9 +211,10 @@ class JobQuerySet(WorkerQuerySetMethods):
             del spec_list
             with db.add_migration_hint(rows):
                 new_jobs = dispatch.dispatch_series(rows, batch[0])
-            dispatches = [Dispatch(job, DispatchOutcome.ADDED) for job in new_jobs]
-            run_if_immediate(dispatches, rows.db)
-            return dispatches
+            run_if_immediate(zip(new_jobs, repeat(DispatchOutcome.ADDED)), rows.db)
+            # This is equivalent to Dispatch._make(), but avoids a Python-level call per job.
+            pairs = zip(new_jobs, repeat(DispatchOutcome.ADDED))
+            return list(map(tuple.__new__, repeat(Dispatch), pairs))
         prepared = [job for series in batch for job in series.jobs()]
         if any(spec.after is not None or spec.after_group for spec in spec_list):
             resolve_batch_dependencies(spec_list, prepared, rows)

@@ -28,6 +28,7 @@ from django_leasequeue.tasks.hints import (
     get_option_hint,
 )
 from django_leasequeue.tasks.job_spec import (
+    DEFAULT_OPTION_VALUES,
     DISPATCH_OPTION_NAMES,
     JobSpec,
 )
@@ -125,7 +126,9 @@ class Task(Generic[P, R]):
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments, for `dispatch_many`."""
-        return JobSpec(self, args, kwargs)
+        # Build the tuple directly. Calling JobSpec() is slower, as it fills in defaults
+        # one by one.
+        return tuple.__new__(JobSpec, (self, args, kwargs) + DEFAULT_OPTION_VALUES)  # noqa: RUF005
 
 
 def _get_job_queryset(database: str | None = None) -> "JobQuerySet":

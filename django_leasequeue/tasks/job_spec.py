@@ -401,12 +401,21 @@ def _get_keys(option: Any) -> list[str]:
 
 def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:
     """Validate a spec's arguments and return its args and kwargs as JSON strings."""
-    args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
+    # Fast path for the usual types.
+    if type(spec.args) is tuple and type(spec.kwargs) is dict:
+        args, kwargs = [*spec.args], spec.kwargs
+    else:
+        args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
     try:
         task.bind(args, kwargs)
     except TypeError as error:
         _reject_misplaced_options(task, kwargs, error)
         raise
+    args_text = serialization.try_dump_flat(args)
+    if args_text is not None and len(args_text) <= max_bytes:
+        kwargs_text = serialization.try_dump_flat(kwargs) if kwargs else "{}"
+        if kwargs_text is not None and len(kwargs_text) <= max_bytes:
+            return args_text, kwargs_text
     return dump_typed_arguments(task, args, kwargs, max_bytes)
 
 

@@ -29,6 +29,11 @@ from django_leasequeue.private_api.querysets import build_instances, compile_sel
 # has no limit, because its driver interpolates them. SQLite's limit is read from the
 # connection.
 _MAX_PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
+# For each Python type, the field class that stores its values without conversion.
+_FIELDS_NEEDING_NO_CONVERSION_BY_TYPE = {
+    str: models.CharField,
+    int: models.IntegerField,
+}
 # Matches strings that are safe to inline in SQL between quotes, without escaping.
 _SAFE_LITERAL_RE = re.compile(r"[\w\[\]{}.:-]*", re.ASCII)
 # An SQL fragment and its parameters.
@@ -348,7 +353,12 @@ def to_db_value(
     connection: BaseDatabaseWrapper, field: "models.Field[Any, Any]", value: Any
 ) -> Any:
     """Prepare a field's value for use as a query parameter."""
-    return None if value is None else field.get_db_prep_save(value, connection)
+    # Skip get_db_prep_save(): it is slow and leaves these types unchanged.
+    if value is None or isinstance(
+        field, _FIELDS_NEEDING_NO_CONVERSION_BY_TYPE.get(type(value), ())
+    ):
+        return value
+    return field.get_db_prep_save(value, connection)
 
 
 def to_sql_and_params(
@@ -358,7 +368,9 @@ def to_sql_and_params(
     is_encoded: bool = False,
 ) -> tuple[str, list[Any]]:
     """Return the SQL (usually a placeholder) and the parameters for a field's value."""
-    if is_encoded:
+    if is_encoded or isinstance(
+        field, _FIELDS_NEEDING_NO_CONVERSION_BY_TYPE.get(type(value), ())
+    ):
         return "%s", [value]
     if hasattr(value, "resolve_expression"):
         return getattr(value, f"as_{connection.vendor}")(None, connection)

@@ -93,7 +93,10 @@ def load(text: str) -> Any:
     """Deserialize plain or typed JSON. Raise ValueError if it is invalid."""
     try:
         try:
-            return _json_decoder.decode(text)
+            # raw_decode() is twice as fast as decode(), but doesn't skip surrounding whitespace.
+            value, end = _json_decoder.raw_decode(text)
+            if end == len(text):
+                return value
         except ValueError:
             pass
         return typed_json.loads(text, parse_constant=_reject_nan_and_infinity)
