@@ -73,7 +73,7 @@ def test_job_being_claimed_runs_unchanged():
 def test_job_claimed_between_read_and_lock_is_unchanged():
     job = JobFactory()
     with (
-        paused(change_module, "_change_unlocked_jobs") as pause,
+        paused(change_module, "write_with_retries") as pause,
         in_thread(lambda: change(job, args=[3, 4])) as changer,
     ):
         pause.wait()
@@ -90,7 +90,7 @@ def update_limits():
 
 @pytest.mark.parametrize(
     "place",
-    [(job_actions, "_ask_for_confirmation"), (change_module, "_change_unlocked_jobs")],
+    [(job_actions, "_ask_for_confirmation"), (change_module, "write_with_retries")],
 )
 def test_limit_update_succeeds_although_a_job_starts_meanwhile(settings, place):
     JobFactory.create_batch(4)
