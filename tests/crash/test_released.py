@@ -166,6 +166,9 @@ def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     # Release more than needed, so that a job that runs twice fails the test instead of hanging.
     announcement.release(10 * len(jobs))
     outputs = [worker.communicate()[0] for worker in workers]
+    assert all("nothing is due" in output for output in outputs), outputs
+    # Each drain may have found all keys held by the other one, and ended early.
+    start("new", "runjobs", "--drain", "--in-process").communicate()
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     expected = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
     assert Counter(word for word, _ in runs) == Counter({*expected, "ended", "grouped"})

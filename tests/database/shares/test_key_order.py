@@ -1,6 +1,9 @@
 """Turns keep the order of the jobs that have a concurrency key of limit 1."""
 
+from datetime import timedelta
+
 import pytest
+from django.db.models import F
 
 from django_leasequeue import Concurrency, Rate, db
 from django_leasequeue.models import Job
@@ -33,7 +36,10 @@ def in_claim_order(pks):
 @pytest.mark.parametrize("later", ['k"é', [WIDE, 'k"é']], ids=["one", "two"])
 def test_job_waits_for_an_earlier_one_without_a_share(earlier, later):
     flood("a", 3)
-    flood("-", concurrency=earlier), flood("b", concurrency=later)
+    flood("-", concurrency=earlier)
+    # SQLite's clock has only milliseconds, and a tie between two lanes ignores the ids.
+    Job.objects.update(run_at=F("run_at") - timedelta(seconds=1))
+    flood("b", concurrency=later)
     assert keys(run_one_by_one(5, new_sweeper())) == "aaa-b"
 
 
