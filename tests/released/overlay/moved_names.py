@@ -35,6 +35,9 @@ def find(module, name):
         pass
     definition = re.compile(rf"^(?:class |def )?{name}(?:[(:]| =)", re.M)
     for parts in sorted(sources, key=lambda parts: len(old_parts ^ set(parts))):
+        # Importing a module of the Celery bridge would connect its receivers.
+        if "contrib" in parts and "contrib" not in old_parts:
+            continue
         if parts[-1] == name:
             return import_module(".".join(parts))
         if name in sources[parts] and definition.search(sources[parts]):
