@@ -206,11 +206,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return [(label, self._url("job_changelist")), *page]
 
     def _check_access(
-        self, request: HttpRequest, obj: Any = None, also: str | None = None
+        self, request: HttpRequest, obj: Any = None, permission: str | None = None
     ) -> None:
-        """Raise PermissionDenied without the view permission, or has_<also>_permission()."""
+        """Raise PermissionDenied unless the user may view `obj` and has `permission`."""
         if not self.has_view_permission(request, obj) or (
-            also and not getattr(self, f"has_{also}_permission")(request)
+            permission and not getattr(self, f"has_{permission}_permission")(request)
         ):
             raise PermissionDenied
 

@@ -15,7 +15,7 @@ from django_leasequeue.operations import LockRetryMigration
 # These migrations stay outside CreateModel, which would build their partial indexes on
 # MySQL and MariaDB too. The columns of shares follow the one that 0036 adds, as
 # in an upgraded database.
-_UNFOLDED = ("0022_limited_index", "0039_shares", "0040_share_index")
+_OUTSIDE_CREATE_MODEL = ("0022_limited_index", "0039_shares", "0040_share_index")
 
 
 class Migration(LockRetryMigration):
@@ -46,7 +46,7 @@ def _squash_operations(replaced: list[migrations.Migration]) -> list[Operation]:
     # This is cheap, because the state's models are never rendered.
     state = ProjectState()
     for name, operations in operations_of.items():
-        if name not in _UNFOLDED:
+        if name not in _OUTSIDE_CREATE_MODEL:
             for operation in operations:
                 operation.state_forwards("leasequeue", state)
     tables = {model.name: _CreateWholeModel(model) for model in state.models.values()}

@@ -5,7 +5,7 @@ from django.core.management.commands.shell import Command
 _get_auto_imports = Command.get_auto_imports
 
 
-def give_way_in_shell(package: str) -> None:
+def import_first_in_shell(package: str) -> None:
     """Make the shell import this package's models first, so that all others replace them.
 
     Django's hook for this is a `shell` command of one's own. But only one app can have

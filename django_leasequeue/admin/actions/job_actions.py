@@ -246,7 +246,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Confirm (GET) or run (POST) an action on a single job."""
         job_action = next(action for action in self.verbs if action.name == verb)
         job = self.get_object(request, str(pk))
-        self._check_access(request, job, also=verb)
+        self._check_access(request, job, permission=verb)
         if job is None:
             self._show_result_messages(request, job_action, {"gone": {pk: None}})
             return HttpResponseRedirect(self._url("job_changelist"))

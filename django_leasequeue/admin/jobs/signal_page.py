@@ -92,7 +92,7 @@ class SignalPageAdmin(JobActionsAdmin):
     def signal_page(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Show the form (GET), or send the signal (POST)."""
         job = self.get_object(request, str(pk))
-        self._check_access(request, job, also="signal")
+        self._check_access(request, job, permission="signal")
         if job is None:
             text = _("The job no longer exists, so it can't receive a signal.")
             self.message_user(request, text, messages.ERROR)

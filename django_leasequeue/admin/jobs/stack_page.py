@@ -47,7 +47,7 @@ class StackPageAdmin(ReadOnlyAdmin):
         The view never waits for the worker. Instead, the page reloads until it has the reply.
         """
         job = self.get_object(request, str(pk))
-        self._check_access(request, job, also="see_arguments")
+        self._check_access(request, job, permission="see_arguments")
         if job is None:
             error = stack_requests.StackUnavailable(StackProblem.JOB_NOT_FOUND, pk)
             self.message_user(request, str(error), messages.WARNING)

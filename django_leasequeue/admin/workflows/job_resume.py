@@ -192,7 +192,7 @@ class JobResumeAdmin(JobActionsAdmin):
     def _resume_job_view(self, request: HttpRequest, pk: int) -> HttpResponse:
         """Confirm (GET) or resume (POST) the workflow of a job."""
         job = self.get_object(request, str(pk))
-        self._check_access(request, job, also="retry")
+        self._check_access(request, job, permission="retry")
         if job is None:
             self._show_result_messages(request, RESUME_ACTION, {"gone": {pk: None}})
             return HttpResponseRedirect(self._url("job_changelist"))
@@ -210,7 +210,7 @@ class JobResumeAdmin(JobActionsAdmin):
 
     def _resume_group_view(self, request: HttpRequest) -> HttpResponse:
         """Confirm (GET) or resume (POST) the workflows of the group given by `?label=`."""
-        self._check_access(request, also="retry")
+        self._check_access(request, permission="retry")
         label = request.GET.get("label", "")
         try:
             check_storable_string("group", label, MAX_GROUP_LABEL_LENGTH)

@@ -119,7 +119,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
         Resuming one of its jobs would miss the branches that only share a successful
         predecessor with that job.
         """
-        self._check_access(request, also="retry")
+        self._check_access(request, permission="retry")
         rows = get_job_table()
         try:
             start = _parse_start(request)

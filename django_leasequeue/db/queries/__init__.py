@@ -1,1 +1,1 @@
-"""Run the statements of each operation, where the ORM won't do. Begin with claims.py."""
+"""The queries that need raw SQL or differ between databases. Begin with claims.py."""

@@ -1,4 +1,4 @@
-"""Set up and clean up a run, whichever kind its task is and whoever runs the job."""
+"""Set up and clean up a run of a sync, async or atomic task, in a worker or in a test."""
 
 import asyncio
 from collections.abc import Callable
