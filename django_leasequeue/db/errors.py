@@ -25,7 +25,7 @@ from django.db.models import Model
 
 from django_leasequeue import clock
 from django_leasequeue.db.derived_connections import open_derived_connection
-from django_leasequeue.db.meta import get_column
+from django_leasequeue.db.meta import APP_LABEL, get_column
 from django_leasequeue.private_api.connections import find_connection_for_error
 
 # MySQL error codes that are safe to retry: deadlock (Galera also reports it on COMMIT
@@ -317,10 +317,9 @@ def add_migration_hint(rows: models.QuerySet[Model]) -> Iterator[None]:
         yield
     except Error as error:
         if is_missing_table_or_column(error, connections[rows.db]):
-            label = rows.model._meta.app_label
             note = (
                 f"The tables of the queue in database {rows.db!r} are missing or don't match "
-                f"this version: run 'manage.py migrate {label} --database {rows.db}'."
+                f"this version: run 'manage.py migrate {APP_LABEL} --database {rows.db}'."
             )
             if rows.db != "default":
                 note += (
