@@ -128,6 +128,7 @@ from django_leasequeue.db.queries.shares import (
     index_shares_sql,
     unindex_shares_sql,
 )
+from django_leasequeue.db.queries.steps import insert_step
 from django_leasequeue.db.schema.definitions import (
     BinaryCollatedText,
     PartialIndex,

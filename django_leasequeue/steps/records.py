@@ -13,20 +13,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import (
-    Exists,
-    F,
-    OuterRef,
-    Q,
-    QuerySet,
-    TextField,
-    Value,
-)
+from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
 from django.db.models.functions import Length
 
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
 from django_leasequeue.exceptions import JobRunAborted
+from django_leasequeue.fields import JSONTextField
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.lease_guard import (
     check_claim_token,
@@ -50,6 +43,7 @@ PROGRESS_RETRY_SECONDS = 1.0
 # errors. The error is then raised to the caller.
 STEP_RETRY_SECONDS = 1.0
 RECORDS_PER_QUERY = 5000
+_DETAILS_FIELD = JSONTextField()
 
 
 def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
@@ -273,17 +267,6 @@ def _insert_step(rows: QuerySet[Job], job: ClaimedJob, step: CompletedStep) -> b
     """Insert the step with a single statement that also checks the lease and locks the
     job's row.
     """
-    values = {
-        "job": F("pk"),
-        "round": F("round"),
-        **step._asdict(),
-        "result": Value(step.result),
-        "attempt": F("attempts") + 1,
-        "worker": F("worker"),
-        "recorded_at": db.DatabaseNow(),
-    }
-    return bool(
-        db.insert_from_select(
-            get_step_queryset(rows), row_with_valid_lease(rows, job), values
-        )
-    )
+    lease = {"id": job.id, "token": job.token.hex, "buffer": job.safety_buffer}
+    details = _DETAILS_FIELD.get_prep_value(step.details)
+    return db.insert_step(rows, {**lease, **step._asdict(), "details": details})

@@ -100,8 +100,7 @@ def test_bind_names_the_argument(args, kwargs, expected_text):
     ],
 )
 @pytest.mark.parametrize("count", range(4))
-def test_positional_only_fast_path_matches_signature_bind(function, count):
-    """Most dispatches take this fast path, which must agree with Signature.bind()."""
+def test_bind_agrees_with_the_signature(function, count):
     task_options = options(function)
     try:
         task_options.signature.bind(*range(count))
