@@ -40,10 +40,12 @@ def temporary_database(kind: str) -> Iterator[dict[str, Any]]:
 
 
 @contextlib.contextmanager
-def temporary_database_and_server(kind: str) -> Iterator[tuple[dict[str, Any], Any]]:
+def temporary_database_and_server(
+    kind: str, **extra: str
+) -> Iterator[tuple[dict[str, Any], Any]]:
     """Like `temporary_database()`, but yield (DATABASES entry, server).
 
-    The server is None for SQLite.
+    The server is None for SQLite. `extra` holds environment variables for the migration.
     """
     server = None
     with contextlib.ExitStack() as stack:
@@ -58,13 +60,14 @@ def temporary_database_and_server(kind: str) -> Iterator[tuple[dict[str, Any], A
             (server,) = stack.enter_context(running)
             db_settings = server_db_settings(kind, server.url)
             create_database(kind, db_settings)
-        migrate(db_settings)
+        migrate(db_settings, **extra)
         yield db_settings, server
 
 
-def migrate(db_settings: dict[str, Any]) -> None:
+def migrate(db_settings: dict[str, Any], **extra: str) -> None:
     """Create the tables. Raise CalledProcessError if the migration fails."""
-    run([sys.executable, "-m", "django", "migrate", "--run-syncdb", "-v0"], db_settings)
+    command = [sys.executable, "-m", "django", "migrate", "--run-syncdb", "-v0"]
+    run(command, db_settings, **extra)
 
 
 def environment(db_settings: dict[str, Any], **extra: str) -> dict[str, str]:
@@ -78,9 +81,9 @@ def environment(db_settings: dict[str, Any], **extra: str) -> dict[str, str]:
     }
 
 
-def run(command: list[str], db_settings: dict[str, Any]) -> None:
+def run(command: list[str], db_settings: dict[str, Any], **extra: str) -> None:
     """Run a command with the given database. Raise CalledProcessError if it fails."""
-    subprocess.run(command, env=environment(db_settings), cwd=ROOT, check=True)
+    subprocess.run(command, env=environment(db_settings, **extra), cwd=ROOT, check=True)
 
 
 def _statement_counting_settings(program) -> dict[str, str]:

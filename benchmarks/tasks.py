@@ -51,23 +51,11 @@ def request(number: int) -> None:
     InsertedRow.objects.create(number=number)
 
 
-@task(name="read_and_write")
-def read_and_write(number: int) -> None:
-    """Read a row, save it and count the neighboring rows."""
-    row = Row.objects.get(pk=number)
-    row.changes += 1
-    row.save()
-    Row.objects.filter(pk__range=(number, number + 5)).count()
-    record_start(number)
-
-
-@task(name="raw_update")
-def raw_update(number: int) -> None:
-    """Update one row with raw SQL."""
-    with connections["default"].cursor() as cursor:
-        sql = "UPDATE benchmarks_row SET changes = changes + 1 WHERE id = %s"
-        cursor.execute(sql, [number])
-    record_start(number)
+@task(name="real_in_steps", takes_context=True)
+def real_in_steps(context, count: int) -> None:
+    """Update `count` rows, each in a step."""
+    for number in range(count):
+        context.step(f"row {number}", real, number)
 
 
 @task(name="atomic_real", atomic=True, timeout=60)

@@ -24,11 +24,9 @@ from benchmarks.database import DATABASE_KINDS, ROOT, environment, temporary_dat
 from benchmarks.distance import distant_database
 from benchmarks.limit_speed.workloads import PLACES, PLAIN, WORKLOADS, Figures
 from benchmarks.options import create_parser
-from benchmarks.sessions import export
+from benchmarks.versions import THIS_VERSION, copy_package
 from tests.support.databases.server_programs import DISPLAY_NAMES, ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
-
-THIS_VERSION = "this checkout"
 
 # Maps (measure, version, place) to the figures of each turn.
 Results = dict[tuple[str, str, str], list[Figures]]
@@ -57,15 +55,6 @@ def main(arguments: list[str]) -> int:
             places["far"] = (distant, [proxy])
         measure(versions, places, options)
     return 0
-
-
-def copy_package(source: str, directory: Path) -> None:
-    """Put the package of another checkout or commit into `directory`, without its benchmarks."""
-    package = Path(source, "django_leasequeue")
-    if package.is_dir():
-        (directory / package.name).symlink_to(package.resolve())
-    else:
-        export(source, str(directory))
 
 
 def measure(versions: dict[str, Path], places: dict[str, tuple], options) -> None:

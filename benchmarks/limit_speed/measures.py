@@ -23,12 +23,12 @@ from benchmarks.limit_speed.workloads import (
     verify,
 )
 from benchmarks.models import InsertedRow
-from benchmarks.sessions import import_path
 from benchmarks.speed import state
 from benchmarks.speed.client import DISPATCH_INTERVAL_SECONDS
 from benchmarks.speed.measures import RUNJOBS
 from benchmarks.speed.workers import RunningWorkers, run_workers
 from benchmarks.tasks import insert
+from benchmarks.versions import import_path
 from django_leasequeue import chain
 from django_leasequeue.models import Dependency, Job
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.database import DATABASE_KINDS, ROOT, environment, temporary_database
-from benchmarks.limit_speed.__main__ import THIS_VERSION, copy_package
 from benchmarks.options import create_parser
+from benchmarks.versions import THIS_VERSION, copy_package
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
 

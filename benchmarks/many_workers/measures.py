@@ -13,10 +13,10 @@ from django.core.management import call_command
 from django.db import connection
 
 from benchmarks.many_workers.round_trips import RoundTrip, read_round_trips
-from benchmarks.sessions import import_path
 from benchmarks.speed.measures import RUNJOBS
 from benchmarks.speed.workers import RunningWorkers, run_workers
 from benchmarks.tasks import sleep, sleep_in_steps
+from benchmarks.versions import import_path
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job, Worker
 

@@ -12,6 +12,7 @@ import sys
 import pytest
 from django.conf import settings
 
+from benchmarks.job_cost.kinds import KINDS
 from benchmarks.optimizations import OPTIMIZATIONS
 from benchmarks.peers.system import load_system
 from tests.support.processes import ROOT
@@ -51,16 +52,21 @@ def test_speed_benchmark(tmp_path):
         assert f"| {name} |" in result.stdout
 
 
+def test_job_cost_benchmark():
+    options = ["--db", settings.DATABASE, "--n=20", "--turns=1", "--only=single"]
+    table = run_benchmark("job_cost", *options).stdout
+    assert re.search(r"\n\| single \| this checkout( \| [\d,.]+){3}", table), table
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(
     not (ROOT / ".git").exists(),
     reason="Requires a Git checkout, to compare two commits",
 )
-def test_sessions_benchmark():
-    options = ["--n", "20", "--turns", "1", "--against", "HEAD", "--only", "one update"]
-    result = run_benchmark("sessions", "--db", settings.DATABASE, *options)
-    assert re.search(r"\n\| one update( \| [\d,.]+){4} \|", result.stdout), (
-        result.stdout
-    )
+def test_job_cost_benchmark_compares_each_kind_with_a_commit():
+    options = ["--db", settings.DATABASE, "--n=20", "--turns=1", "--against=HEAD"]
+    table = run_benchmark("job_cost", *options).stdout
+    assert re.findall(r"(\w+) \| ratio(?: \| [\d.]+){3}", table) == list(KINDS)
 
 
 @pytest.mark.slow

@@ -1,0 +1,1 @@
+"""The cost of each kind of job: see __main__.py."""

@@ -1,0 +1,139 @@
+"""Measure the cost of each kind of job: `python -m benchmarks.job_cost --db postgres`.
+
+One worker runs a backlog of jobs that each update a row. The kinds are:
+
+  single  with one thread and no prefetching
+  real    with the worker's defaults, like all of the following
+  empty   jobs that do nothing
+  atomic  jobs of an atomic task
+  key     jobs with one concurrency key of limit 1
+  rate    jobs with a rate limit that isn't reached
+  chain   the links of one chain
+  step    the steps of one job
+
+The table has the medians of the turns. CPU times and the worker's context switches are
+per job, include the task's own work, and come from Linux's /proc.
+
+With --against, another version takes turns with this checkout. Each version migrates a
+database on a server of its own, and dispatches its own jobs. A ratio is the median of
+this checkout's figure divided by the other version's in the same turn.
+"""
+
+import argparse
+import contextlib
+import json
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from benchmarks.database import (
+    DATABASE_KINDS,
+    ROOT,
+    environment,
+    temporary_database_and_server,
+)
+from benchmarks.job_cost.kinds import KINDS
+from benchmarks.options import create_parser
+from benchmarks.versions import THIS_VERSION, copy_package, import_path
+from tests.support.databases.server_programs import ServerMissing
+from tests.support.databases.servers import ServerFailed, stop_on_signals
+
+COLUMNS = ("jobs/s", "worker CPU, µs", "context switches", "server CPU, µs")
+# Measures a kind of job once, and returns a figure for each column. SQLite has no server.
+Measure = Callable[[str], list[float]]
+
+
+def main(arguments: list[str]) -> int:
+    """Run the benchmark, print the table and return the exit code."""
+    options = parse_args(arguments)
+    stop_on_signals()
+    with contextlib.ExitStack() as stack:
+        versions = {THIS_VERSION: ROOT}
+        if options.against:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            copy_package(options.against, directory)
+            versions = {options.against: directory, **versions}
+        try:
+            measures = {
+                name: stack.enter_context(start_version(path, options))
+                for name, path in versions.items()
+            }
+        except (ServerMissing, ServerFailed) as error:
+            sys.exit(str(error))
+        columns = COLUMNS[:-1] if options.db == "sqlite" else COLUMNS
+        print_row("job", "version", *columns)
+        print_row("---", "---", *["--:"] * len(columns))
+        for kind in options.only:
+            compare(kind, measures, options.turns)
+    return 0
+
+
+@contextlib.contextmanager
+def start_version(version: Path, options: argparse.Namespace) -> Iterator[Measure]:
+    """Start a version's database, and the process that measures its workers."""
+    path = import_path(version)
+    with (
+        temporary_database_and_server(options.db, **path) as (db_settings, server),
+        subprocess.Popen(
+            [sys.executable, "-m", "benchmarks.job_cost.process"],
+            env=environment(db_settings, **path),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as process,
+    ):
+
+        def measure(kind: str) -> list[float]:
+            count = options.n or KINDS[kind].size
+            request = [kind, count, options.seconds, server and server.process.pid]
+            print(json.dumps(request), file=process.stdin, flush=True)
+            if not (reply := process.stdout.readline()):
+                sys.exit(f"The measurement of {kind!r} failed.")
+            return json.loads(reply)
+
+        yield measure
+
+
+def compare(kind: str, measures: dict[str, Measure], turns: int) -> None:
+    """Measure the versions in alternating order, and print their rows and the ratios."""
+    results = {version: [] for version in measures}
+    for turn in range(turns):
+        for version in reversed(measures) if turn % 2 else measures:
+            results[version].append(measures[version](kind))
+    for version, rows in results.items():
+        cells = [f"{n:,.0f}" if n >= 100 else f"{n:.1f}" for n in get_medians(rows)]
+        print_row(kind, version, *cells)
+    if len(results) == 2:
+        ratios = [
+            [now / before for before, now in zip(*pair, strict=True)]
+            for pair in zip(*results.values(), strict=True)
+        ]
+        print_row(kind, "ratio", *(f"{ratio:.2f}" for ratio in get_medians(ratios)))
+
+
+def get_medians(rows: list[list[float]]) -> list[float]:
+    """Return the median of each column."""
+    return [statistics.median(column) for column in zip(*rows, strict=True)]
+
+
+def print_row(*cells: str) -> None:
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def parse_args(arguments: list[str]) -> argparse.Namespace:
+    parser = create_parser("job_cost", __doc__)
+    add = parser.add_argument
+    add("--db", choices=DATABASE_KINDS, default="postgres", help="database (postgres)")
+    add("--n", type=int, help="jobs in a backlog (depends on the kind)")
+    add("--seconds", type=float, default=1.2, help="time limit of each measure (1.2)")
+    add("--turns", type=int, default=5, help="repetitions of each measure (5)")
+    add("--only", nargs="+", choices=KINDS, default=KINDS, help="kinds of job (all)")
+    add("--against", help="a commit, or the directory of a checkout, to compare with")
+    return parser.parse_args(arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

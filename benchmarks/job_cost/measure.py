@@ -1,0 +1,115 @@
+"""One measurement: dispatch a backlog, start a worker, and read the kernel's counters.
+
+Older versions of the package run this module too, so it must not need their internals.
+"""
+
+import contextlib
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+from django.apps import apps
+from django.core.management import call_command
+
+import django_leasequeue as leasequeue
+from benchmarks import tasks
+from benchmarks.job_cost.kinds import KINDS
+from benchmarks.limit_speed.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS
+from benchmarks.models import Row
+from benchmarks.speed import state
+from benchmarks.speed.workers import RunningWorkers, run_workers
+from django_leasequeue.models import Job
+
+# Timing starts after this many seconds, or after a tenth of the jobs if that is sooner.
+WARM_UP_SECONDS = 0.3
+# More frequent polls would compete with the worker for the CPU.
+POLL_SECONDS = 0.01
+
+
+def measure(
+    kind: str, count: int, seconds: float, server_pid: int | None
+) -> list[float]:
+    """Return jobs per second, and per job the worker's µs, its switches and the server's µs."""
+    dispatch_backlog(kind, count)
+    command = ["django", "runjobs", "--verbosity=0", *KINDS[kind].worker_options]
+    db_settings = json.loads(os.environ["BENCHMARK_DATABASE"])
+    path = {"PYTHONPATH": os.environ["PYTHONPATH"]}
+    with run_workers(command, db_settings, extra_env=path) as running:
+        running.wait_for(lambda: running.records.processes == 1)
+        released = Reading(running, server_pid)
+        running.records.release_workers()
+        wait_for_jobs(running, count // 10, WARM_UP_SECONDS)
+        first = Reading(running, server_pid)
+        if first.jobs > count / 2:
+            first = released  # The warm-up has used up a tiny backlog.
+        wait_for_jobs(running, count, seconds)
+        if running.records.count >= count:
+            running.wait_for(lambda: not state.has_unfinished_jobs(state.JOB_TABLE))
+        last = Reading(running, server_pid)
+    if Row.objects.filter(changes__gt=1).exists():
+        raise AssertionError("A job ran twice.")
+    if Job.objects.filter(status="failed").exists():
+        raise AssertionError("A job failed.")
+    jobs = last.jobs - first.jobs
+    pairs = zip(first.counters, last.counters, strict=True)
+    costs = [(end - start).total() / jobs for start, end in pairs]
+    return [jobs / (last.time - first.time), *costs]
+
+
+def dispatch_backlog(kind: str, count: int) -> None:
+    """Empty all tables, and dispatch `count` jobs or steps."""
+    call_command("flush", interactive=False, verbosity=0)
+    task = getattr(tasks, KINDS[kind].task)
+    if kind != "empty":
+        Row.objects.bulk_create(Row(pk=number) for number in range(count))
+    if kind == "key":
+        task = task.using(concurrency="key")
+    elif kind == "rate":
+        rate = leasequeue.Rate("api", RATE_LIMIT, per=RATE_PERIOD_SECONDS)
+        task = task.using(rate=rate)
+    specs = [task.spec(count)] if kind == "step" else map(task.spec, range(count))
+    Job.objects.dispatch_many(leasequeue.chain(*specs) if kind == "chain" else specs)
+    for model in apps.get_models():
+        if model._base_manager.exists():
+            state.analyze(model._meta.db_table)
+
+
+def wait_for_jobs(running: RunningWorkers, count: int, seconds: float) -> None:
+    """Wait until `count` jobs have started, or until `seconds` have passed and another has."""
+    records = running.records
+    next_job, deadline = min(records.count + 1, count), time.perf_counter() + seconds
+    while records.count < count and time.perf_counter() < deadline:
+        time.sleep(POLL_SECONDS)
+    running.wait_for(lambda: records.count >= next_job)
+
+
+class Reading:
+    """The number of started jobs and the counters of each thread, at one time."""
+
+    def __init__(self, running: RunningWorkers, server_pid: int | None) -> None:
+        self.counters = read_counters(*running.pids)
+        self.jobs, self.time = running.records.count, time.perf_counter()
+        if server_pid:
+            self.counters.append(read_counters(server_pid)[0])
+
+
+def read_counters(pid: int) -> list[Counter]:
+    """Return the CPU microseconds and the context switches of a process tree, by thread."""
+    microseconds, switches = Counter(), Counter()
+    for thread in list_threads(pid):
+        with contextlib.suppress(OSError):  # The thread may have ended.
+            nanoseconds, _, runs = map(int, (thread / "schedstat").read_text().split())
+            microseconds[thread], switches[thread] = nanoseconds / 1000, runs
+    return [microseconds, switches]
+
+
+def list_threads(pid: int) -> Iterator[Path]:
+    """Yield the /proc directory of each thread of a process and its descendants."""
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        yield thread
+        with contextlib.suppress(OSError):
+            for child in (thread / "children").read_text().split():
+                yield from list_threads(int(child))
