@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import connections
@@ -150,7 +150,6 @@ class LockedWaitingLines:
         slots_in_use: Callable[[str], int],
     ) -> None:
         self._job_queryset, self._count_used_slots = rows, slots_in_use
-        self._entry_queryset = slots.waiting_jobs_queryset(rows)
         self._statements = statements
         self._locked_lines_by_id: dict[int, _WaitingLineState] = {}
         self._now_micros = self._candidate_job_count = 0
@@ -169,6 +168,10 @@ class LockedWaitingLines:
         self.has_blocked_or_woken_jobs = False
         #: For each concurrency key that jobs still wait for, how many jobs count towards its limit.
         self.used_slots_by_key: dict[str, int] = {}
+
+    @cached_property
+    def _entry_queryset(self) -> QuerySet[WaitingJob]:
+        return slots.waiting_jobs_queryset(self._job_queryset)
 
     @property
     def now(self) -> datetime | None:
@@ -357,13 +360,13 @@ class LockedWaitingLines:
             self._line_ids_to_check.add(line.pk)
 
     def save(self) -> None:
-        """Write the pending changes to the database, and unblock the jobs that may now start."""
+        """Save the changes and unblock the jobs that may now start. The caller must flush()."""
         self._delete_entries(self._entry_ids_to_delete)
-        self._entry_queryset.bulk_create(
-            self._entries_to_create, batch_size=MAX_WOKEN_JOBS
-        )
         changes: dict[int, dict[str, object]] = {}
         if self._job_ids_to_block:
+            self._entry_queryset.bulk_create(
+                self._entries_to_create, batch_size=MAX_WOKEN_JOBS
+            )
             waiting = db.filter_by_ids(
                 self._job_queryset, self._job_ids_to_block, status=Status.PENDING
             )
@@ -662,6 +665,7 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
                 in_use[row.key] = len(slots.get_job_ids_holding_slots(rows, row.key))
         lines.load_locked_lines(locked_lines)
         lines.save()
+        statements.flush()
     request_wake_for_freed_slots(rows, lines.used_slots_by_key)
     return True
 

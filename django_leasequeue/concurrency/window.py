@@ -4,11 +4,13 @@ Times are integer microseconds since the Unix epoch, from the database's clock, 
 rounding errors can't cause a limit to be exceeded.
 """
 
+from bisect import bisect_right
 from datetime import UTC, datetime, timedelta
+from operator import itemgetter
 
 MICROS_PER_SECOND = 1_000_000
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
-# A rate limit stores up to this many exact start times, and then merges nearby ones.
+# A rate limit stores the exact times of up to this many starts, and then merges nearby ones.
 # Each job start rewrites the whole list, so the list has to stay short.
 MAX_EXACT_START_TIMES = 250
 
@@ -32,16 +34,13 @@ class RateWindow:
 
     def __init__(self, stored: list[list[int]], per: float, now: int) -> None:
         self._length_micros, self._now_micros = round(per * MICROS_PER_SECOND), now
-        self.recent_starts = [
-            [timestamp, count]
-            for timestamp, count in stored
-            if timestamp + self._length_micros > now
-        ]
+        first = bisect_right(stored, now - self._length_micros, key=itemgetter(0))
+        self.recent_starts = stored[first:]
         # The start times to save in the database. Times that are too old to count are
         # kept until a new start is recorded, because they would count again if the
         # clock were set back.
         self.job_starts_to_save = stored
-        self.job_starts_in_window: int = sum(count for _, count in self.recent_starts)
+        self.job_starts_in_window: int = sum(map(itemgetter(1), self.recent_starts))
 
     def get_next_start_time(self, limit: int) -> int:
         """Return the earliest time, now or later, at which `limit` allows another job to start."""
@@ -70,7 +69,7 @@ class RateWindow:
         # slightly too long, which errs on the safe side.
         bucket_size = (
             1
-            if len(self.recent_starts) < MAX_EXACT_START_TIMES
+            if self.job_starts_in_window <= MAX_EXACT_START_TIMES
             else max(self._length_micros // MAX_EXACT_START_TIMES, 1)
         )
         if (

@@ -236,7 +236,7 @@ class PostgreSQLStatements(BaseJobStatements):
         return f"""
             UPDATE {self.table} SET {UNBLOCK_JOB_SQL},
                 {self._mark_running_assignments("%(now)s::timestamptz")}
-            WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
+            WHERE status = 'pending' AND id = ANY((SELECT %(ids)s::bigint[])::bigint[])
         """
 
     def select_claimed_jobs_sql(self) -> str:

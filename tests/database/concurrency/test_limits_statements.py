@@ -16,11 +16,15 @@ from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked
 from django_leasequeue.worker.child import waiting
+from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
+from tests.support.helpers import in_thread
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add, record_effect_atomically
 
 RATE = Rate("api", 1000, per=60)
+# The statements that save keys or lines. PostgreSQL saves them as it starts the jobs.
+SAVE = 0 if connection.vendor == "postgresql" else 1
 not_on_mysql = pytest.mark.skipif(
     connection.vendor == "mysql",
     reason="Claims on MySQL and MariaDB always read jobs first, and create no rows",
@@ -63,10 +67,12 @@ def test_passing_slots_on_takes_same_statements_for_any_number_of_jobs(keys):
     assert count == (1 if connection.vendor == "postgresql" else 2)
     # Poll, lock the jobs, lock the keys, read their holders, save them, start the jobs.
     started, count = count_statements(claim, expired=False)
-    assert (ids(started), count) == (waiting[: len(keys)], 6)
+    assert (ids(started), count) == (waiting[: len(keys)], 5 + SAVE)
 
 
-@pytest.mark.parametrize(("keys", "expected"), [([None] * 3, 6), (["a", "b", "c"], 9)])
+@pytest.mark.parametrize(
+    ("keys", "expected"), [([None] * 3, 5 + SAVE), (["a", "b", "c"], 7 + 2 * SAVE)]
+)
 def test_claim_with_rate_saves_all_lines_together(keys, expected):
     dispatch(keys, rate=RATE)
     settle(claim())
@@ -82,8 +88,40 @@ def test_worker_polls_once_per_claim_while_it_sees_jobs_with_rate():
     for _ in range(3):
         started, count = count_statements(claim, 1, expired=False, memory=memory)
         claims.append((ids(started), count))
-    assert claims == [([pks[1]], 6), ([pks[2]], 5), ([], 1)]
+    assert claims == [([pks[1]], 5 + SAVE), ([pks[2]], 4 + SAVE), ([], 1)]
     assert not memory.saw_limited_jobs
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("options", [{}, {"rate": RATE}])
+def test_worker_reuses_plans_for_jobs_with_limits(options):
+    pks = dispatch(["%s ü"] * 12, **options)
+    dispatch([None] * 1500, delay=3600)
+
+    def work():
+        with StatementTimeout("default"), connection.cursor() as cursor:
+            cursor.execute("ANALYZE leasequeue_job")
+            for pk in pks:
+                jobs = claim(1)
+                assert ids(jobs) == [pk]
+                settle(jobs)
+            cursor.execute(
+                "SELECT statement FROM pg_prepared_statements WHERE generic_plans > 0"
+            )
+            return str(cursor.fetchall())
+
+    with in_thread(work) as thread:
+        reused = thread.result()
+    for part in ("UPDATE leasequeue_slots", "claims = claims + 1", "woken"):
+        assert part in reused
+
+
+def test_claim_saves_more_keys_than_a_prepared_statement_takes():
+    keys = list(map(str, range(limits._MAX_PREPARED_PARAMETERS)))
+    assert dispatch(keys) == ids(claim())
+    dispatch(keys)
+    assert claim() == []
 
 
 def test_each_rate_counts_its_own_starts():
@@ -143,7 +181,9 @@ def test_waking_jobs_keeps_other_commits_synchronous():
 
 
 @not_on_mysql
-@pytest.mark.parametrize(("options", "expected"), [({}, 6), ({"rate": RATE}, 10)])
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, 5 + SAVE), ({"rate": RATE}, 8 + 2 * SAVE)]
+)
 def test_claim_creates_rows_without_starting_over(options, expected):
     pks = dispatch(["a", "b", "c"], **options)
     started, count = count_statements(claim, expired=False)

@@ -90,3 +90,11 @@ def test_window_agrees_with_a_full_history_of_starts(limit):
         starts.append(now)
         assert len(starts) - bisect_right(starts, now - MICROS_PER_SECOND) <= limit
         assert len(stored) <= 2 * MAX_EXACT_START_TIMES + 1
+
+
+def test_start_times_are_merged_once_the_window_has_many_starts():
+    window = RateWindow([[1, MAX_EXACT_START_TIMES - 1]], 1, 2)
+    window.record_job_start()
+    window = RateWindow(window.job_starts_to_save, 1, 3)
+    window.record_job_start()
+    assert window.job_starts_to_save == [[1, MAX_EXACT_START_TIMES - 1], [3, 2]]
