@@ -42,13 +42,18 @@ def is_connect_frame(frame: FrameType) -> bool:
 
 def get_isolation_level(connection: Any) -> Any:
     """Return the isolation level that Django read from the settings, or None on SQLite."""
-    if connection.vendor == "postgresql" and overrides_get_new_connection(connection):
+    if connection.vendor not in ("postgresql", "mysql"):
+        return None
+    try:
+        return connection.isolation_level
+    except AttributeError:
         # Django sets this attribute in get_new_connection(), so it may be missing if a
         # third-party backend overrides that method.
-        return getattr(connection, "isolation_level", None)
-    if connection.vendor in ("postgresql", "mysql"):
-        return connection.isolation_level
-    return None
+        if connection.vendor == "postgresql" and overrides_get_new_connection(
+            connection
+        ):
+            return None
+        raise
 
 
 def set_isolation_level(connection: Any, level: Any) -> None:

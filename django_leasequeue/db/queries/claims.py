@@ -319,7 +319,7 @@ def start_due_jobs(
     statements = get_job_statements(rows)
     values = {**target.as_parameters(), "limit": limit}
     bounds = _use_bounds(statements, target, values)
-    sql = statements.start_due_jobs_sql(limit == 1, bounds)
+    sql = statements.start_due_jobs_sql(limit, bounds)
     return _fetch_claimed_rows(statements, sql, values)
 
 
@@ -345,17 +345,20 @@ def lock_due_jobs(
         and is_read_committed(statements.connection)
     ):
         return _lock_due_jobs_on_innodb(
-            statements, target.is_limited, values, target.memory.slow_locks
+            statements, target.is_limited, limit, values, target.memory.slow_locks
         )
     bounds = _use_bounds(statements, target, values)
     return _fetch_claimed_rows(
-        statements, statements.lock_due_jobs_sql(target.is_limited, bounds), values
+        statements,
+        statements.lock_due_jobs_sql(target.is_limited, limit, bounds),
+        values,
     )
 
 
 def _lock_due_jobs_on_innodb(
     statements: MySQLStatements,
     limited: bool,
+    limit: int,
     values: dict[str, object],
     slow_locks: SlowLockDetector,
 ) -> list[ClaimedJobRow]:
@@ -363,7 +366,7 @@ def _lock_due_jobs_on_innodb(
     if not slow_locks.should_read_first:
         began = clock.now()
         locked = _fetch_claimed_rows(
-            statements, statements.lock_due_jobs_sql(limited), values
+            statements, statements.lock_due_jobs_sql(limited, limit), values
         )
         slow_locks.record_read(clock.now() - began, len(locked))
         return locked
@@ -374,7 +377,7 @@ def _lock_due_jobs_on_innodb(
     values["start_at"], values["start_id"] = due[0]
     values["limit"] = len(due)
     return _fetch_claimed_rows(
-        statements, statements.lock_due_jobs_sql(limited, bounds), values
+        statements, statements.lock_due_jobs_sql(limited, len(due), bounds), values
     )
 
 

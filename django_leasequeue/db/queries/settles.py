@@ -145,8 +145,6 @@ def _mark_succeeded_on_postgresql(
         delay, length = times or (None, None)
         values.update(id=pk, token=token, result=result, delay=delay, length=length)
         sql = statements.mark_one_succeeded_sql(condition, column)
-        # Prepare the statement for a single job, since planning would dominate.
-        fetch = statements.fetch_as_prepared_statement
     else:
         ids = sorted(successes)
         lists = _format_lease_tokens_for_sql(
@@ -154,10 +152,10 @@ def _mark_succeeded_on_postgresql(
         ) | _format_run_timings_for_sql(successes, ids)
         values |= {name: "{" + items + "}" for name, items in lists.items()}
         values |= _format_results_for_sql(successes)
-        sql, fetch = statements.mark_succeeded_sql(condition, column), statements.fetch
+        sql = statements.mark_succeeded_sql(condition, column)
     if unblock_event:
         sql = FollowerStatements(statements).succeed_and_unblock_sql(sql)
-    return fetch(sql, values)
+    return statements.fetch_as_prepared_statement(sql, values)
 
 
 def _mark_succeeded_on_sqlite(

@@ -95,6 +95,7 @@ class BaseJobStatements(ABC):
       keys. If false, select only the other jobs.
     - `named_queues`: if true, read only the queues that are passed in the `queues`
       parameter.
+    - `limit`: the value that the `limit` parameter will have.
     - `bounds`: if given, read only that part of the lane. SQLite gets no bounds.
     """
 
@@ -294,16 +295,17 @@ class BaseJobStatements(ABC):
 
     # --- Claiming. These statements return the columns of claims.ClaimedJobRow.
 
-    def start_due_jobs_sql(self, single: bool, bounds: LaneBounds | None = None) -> str:
+    def start_due_jobs_sql(self, limit: int, bounds: LaneBounds | None = None) -> str:
         """Return SQL that marks the next due jobs of a queue and priority as running.
 
         The statement returns these jobs. It skips jobs that have a concurrency key.
-        `single` is whether the `limit` parameter is 1.
         """
         raise NotImplementedError("An UPDATE can't return its rows on this database.")
 
     @abstractmethod
-    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
+    def lock_due_jobs_sql(
+        self, limited: bool, limit: int, bounds: LaneBounds | None = None
+    ) -> str:
         """Return SQL that locks and selects the next due jobs of a queue and priority.
 
         The statement doesn't start the jobs. But it already returns the claim count and

@@ -112,7 +112,9 @@ class MySQLStatements(BaseJobStatements):
                 {self.next_resume_sql} AS next_resume_in_seconds
         """
 
-    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
+    def lock_due_jobs_sql(
+        self, limited: bool, limit: int, bounds: LaneBounds | None = None
+    ) -> str:
         from_start = "AND (run_at > %(start_at)s OR run_at = %(start_at)s AND id >= %(start_id)s)"
         return f"""
             SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}

@@ -5,6 +5,7 @@ queries therefore cast their columns, so that the types stay the same when a mig
 alters the table.
 """
 
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -50,9 +51,14 @@ _CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(
 @lru_cache
 def _to_positional_placeholders(sql: str) -> tuple[str, list[str]]:
     """Convert named placeholders to positional ones. Return the SQL and the names in order."""
-    return _NAMED_PLACEHOLDER_RE.sub("%s", sql.strip()), _NAMED_PLACEHOLDER_RE.findall(
-        sql
-    )
+    # Remove the indentation, because psycopg only caches statements of up to 4096 bytes.
+    sql = re.sub(r"\s*\n\s*", " ", sql.strip())
+    return _NAMED_PLACEHOLDER_RE.sub("%s", sql), _NAMED_PLACEHOLDER_RE.findall(sql)
+
+
+def _array_sql(name: str) -> str:
+    """Return a parameter that lists ids, with its length hidden so that one plan fits all."""
+    return f"(SELECT %({name})s::bigint[])::bigint[]"
 
 
 class PostgreSQLStatements(BaseJobStatements):
@@ -172,10 +178,7 @@ class PostgreSQLStatements(BaseJobStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due_jobs_sql(self, single: bool, bounds: LaneBounds | None = None) -> str:
-        # With a parameter as its limit, a prepared statement is planned again for each
-        # execution. That takes longer than claiming one job.
-        limit = "1" if single else "%(limit)s"
+    def start_due_jobs_sql(self, limit: int, bounds: LaneBounds | None = None) -> str:
         condition = (
             f"{self.due_jobs_condition(limited=False)} AND concurrency_key IS NULL"
         )
@@ -187,27 +190,35 @@ class PostgreSQLStatements(BaseJobStatements):
             RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at::text
         """
 
-    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
+    def lock_due_jobs_sql(
+        self, limited: bool, limit: int, bounds: LaneBounds | None = None
+    ) -> str:
         return self._lock_in_claim_order_sql(
             f"{_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}::text",
-            f"{self.due_jobs_condition(limited)} AND id <> ALL(%(unwritable)s::bigint[])",
-            "%(limit)s",
+            f"{self.due_jobs_condition(limited)} AND id <> ALL({_array_sql('unwritable')})",
+            limit,
             bounds,
         )
 
     def _lock_in_claim_order_sql(
-        self, columns: str, condition: str, limit: str, bounds: LaneBounds | None
+        self, columns: str, condition: str, limit: int, bounds: LaneBounds | None
     ) -> str:
         """Return SQL that locks and selects the first jobs of a lane that match `condition`."""
+        # If the only limit were a parameter, PostgreSQL would plan the prepared statement
+        # again for each execution. Rounding to a power of 8 keeps the statements few.
+        # Rows are locked only as the outer LIMIT asks for them.
+        rounded_limit = 8 ** math.ceil((limit - 1).bit_length() / 3)
 
         def select(where: str) -> str:
             return f"""
-                SELECT {columns} FROM {self.table} WHERE {where}
-                ORDER BY {LANE_ORDER_SQL} LIMIT {limit} {self.for_update_clause}
+                SELECT * FROM (
+                    SELECT {columns} FROM {self.table} WHERE {where}
+                    ORDER BY {LANE_ORDER_SQL} LIMIT {rounded_limit} {self.for_update_clause}
+                ) jobs
             """
 
         if bounds is None:
-            return select(condition)
+            return f"{select(condition)} LIMIT %(limit)s"
         # The subqueries hide the values from the planner, whose statistics don't cover
         # the newest jobs.
         from_start = f"""
@@ -215,15 +226,15 @@ class PostgreSQLStatements(BaseJobStatements):
                 >= ((SELECT %(start_at)s::timestamptz), (SELECT %(start_id)s::bigint))
         """
         if not bounds.early_ids:
-            return select(from_start)
-        early_ids = "(SELECT %(early_ids)s::bigint[])::bigint[]"
+            return f"{select(from_start)} LIMIT %(limit)s"
+        early_ids = _array_sql("early_ids")
         # IS TRUE leaves the primary key as the only index that can be used. PostgreSQL
         # runs the second branch only if the first doesn't reach the limit.
         return f"""
-            SELECT * FROM ({select(f"id = ANY({early_ids}) AND ({condition}) IS TRUE")}) early
+            {select(f"id = ANY({early_ids}) AND ({condition}) IS TRUE")}
             UNION ALL
-            SELECT * FROM ({select(f"{from_start} AND id <> ALL({early_ids})")}) later
-            LIMIT {limit}
+            {select(f"{from_start} AND id <> ALL({early_ids})")}
+            LIMIT %(limit)s
         """
 
     def lock_job_by_id_sql(self) -> str:
@@ -266,16 +277,16 @@ class PostgreSQLStatements(BaseJobStatements):
                 processing_until = NULL
             WHERE id = ANY(ARRAY(
                 SELECT id FROM {self.table}
-                WHERE id = ANY(%(ids)s::bigint[])
+                WHERE id = ANY({_array_sql("ids")})
                     AND (processing_token = (%(tokens)s::uuid[])[{token_index}]) IS TRUE
                     AND {_IS_RUNNING_SQL} AND NOT rerun AND {condition}
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause}))
-            RETURNING id, {column}
+            RETURNING id::bigint, ({column})::bigint
         """
 
     def mark_one_succeeded_sql(self, condition: str, column: str) -> str:
-        """Return mark_succeeded_sql() for a single job, in a form whose plan can be reused."""
+        """Return mark_succeeded_sql() for a single job, which needs no arrays."""
         return f"""
             UPDATE {self.table} SET
                 status = 'succeeded',

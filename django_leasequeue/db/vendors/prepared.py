@@ -1,4 +1,4 @@
-"""Use prepared statements on PostgreSQL for the queries that poll for jobs and claim them.
+"""Use prepared statements on PostgreSQL for the queries that poll, claim and store successes.
 
 Unprepared, a poll takes ten times as long to plan as to run, and half of the cost of
 claiming one job is parsing.
@@ -9,14 +9,14 @@ on for its own connections, after checking that there is no pooler. The project'
 connections are never changed.
 
 A cached plan can become slow. PostgreSQL keeps a plan that it made for a small table
-until the table is analyzed, even if it has grown a thousandfold. So a slow statement
-causes the cached plans to be discarded. Of the statements that store job outcomes, only
-the one for a single success is prepared. The others would gain too little to justify
-this risk.
+until the table is analyzed, even if it has grown a thousandfold. So the cached plans
+are discarded after a slow statement, and regularly while the connection is busy.
 """
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -31,20 +31,31 @@ from django_leasequeue.private_api.postgresql import create_server_binding_curso
 _PREPARE_THRESHOLD = 2
 # A statement that takes longer than this may be using an outdated plan.
 _SLOW_STATEMENT_SECONDS = 0.01
-# Minimum seconds between two DISCARD PLANS. A statement can also be slow because of
-# network latency or a large claim, and then discarding doesn't help.
+# Minimum seconds between two DISCARD PLANS for that reason. A statement can also be slow
+# because of network latency or a large claim, and then discarding doesn't help.
 _DISCARD_PLANS_INTERVAL_SECONDS = 30.0
-# Maps each driver connection to the time at which its plans were last discarded.
-_plans_discarded_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
-# Maps each Django connection to the driver's cursor that prepares statements. The
-# cursor stays open, because opening one takes as long as sending a statement.
-_prepared_statement_cursors: WeakKeyDictionary[BaseDatabaseWrapper, Any] = (
-    WeakKeyDictionary()
-)
+# Plans are also discarded once their statements have taken this long in total. That
+# limits the cost of an outdated plan that isn't slow enough to be noticed.
+_MAX_PLAN_USE_SECONDS = 0.5
+
+
+@dataclass(slots=True)
+class _Session:
+    """A driver connection that prepares statements."""
+
+    driver: Any
+    # An open cursor for each statement. Opening one takes as long as sending a statement,
+    # and a cursor keeps its type adapters only while its statement stays the same.
+    get_cursor: Callable[[str], Any]
+    plan_use_seconds: float = 0.0
+    ignores_slow_statements_until: float = 0.0
+
+
+_sessions: WeakKeyDictionary[BaseDatabaseWrapper, _Session] = WeakKeyDictionary()
 
 
 def enable_prepared_statements(connection: BaseDatabaseWrapper) -> None:
-    """Use prepared statements for polls, claims and single successes until the connection closes.
+    """Use prepared statements for polls, claims and successes until the connection closes.
 
     Call this only on a worker's own connection.
     """
@@ -53,7 +64,8 @@ def enable_prepared_statements(connection: BaseDatabaseWrapper) -> None:
         driver.prepare_threshold = _PREPARE_THRESHOLD
         # Django's default cursor interpolates parameters on the client, so it can't
         # prepare statements.
-        _prepared_statement_cursors[connection] = create_server_binding_cursor(driver)
+        get_cursor = lru_cache(lambda sql: create_server_binding_cursor(driver))
+        _sessions[connection] = _Session(driver, get_cursor)
 
 
 def fetch_rows(
@@ -67,11 +79,10 @@ def fetch_rows(
     raises NotSupportedError. Later calls on that connection don't prepare statements,
     so a retry succeeds.
     """
-    connection.ensure_connection()
-    prepared = _prepared_statement_cursors.get(connection)
+    session = _sessions.get(connection)
     if (
-        prepared is None
-        or prepared.connection is not connection.connection
+        session is None
+        or session.driver is not connection.connection
         # An execute wrapper may prepend a statement, and two statements can't be prepared as one.
         or get_execute_wrappers(connection)
     ):
@@ -79,28 +90,35 @@ def fetch_rows(
             cursor.execute(sql, params)
             return cursor.fetchall()
     started = clock.now()
-    cursor = wrap_cursor(connection, prepared)
+    cursor = session.get_cursor(sql)
+    wrapped = wrap_cursor(connection, cursor)
     try:
-        cursor.execute(sql, params)
+        wrapped.execute(sql, params)
     except NotSupportedError:
         # A migration has changed a column's type since the statement was prepared. Stop
         # using prepared statements, so that the retry succeeds.
-        del _prepared_statement_cursors[connection]
+        del _sessions[connection]
         raise
-    rows = cursor.fetchall()
-    if clock.now() - started > _SLOW_STATEMENT_SECONDS:
-        _discard_cached_plans(connection.connection)
+    rows = wrapped.fetchall()
+    cursor.pgresult.clear()  # The cursor would keep a copy of the jobs' arguments.
+    _discard_outdated_plans(session, started)
     return rows
 
 
-def _discard_cached_plans(driver: Any) -> None:
-    now = clock.now()
+def _discard_outdated_plans(session: _Session, started: float) -> None:
+    seconds = clock.now() - started
+    session.plan_use_seconds += seconds
     if (
-        now - _plans_discarded_at.get(driver, -_DISCARD_PLANS_INTERVAL_SECONDS)
-        >= _DISCARD_PLANS_INTERVAL_SECONDS
+        seconds > _SLOW_STATEMENT_SECONDS
+        and started >= session.ignores_slow_statements_until
     ):
-        _plans_discarded_at[driver] = now
-        # The slow statement has succeeded, so its rows must be returned. If the connection breaks
-        # here, the next statement reports it.
-        with contextlib.suppress(Exception):
-            driver.execute("DISCARD PLANS")
+        session.ignores_slow_statements_until = (
+            started + _DISCARD_PLANS_INTERVAL_SECONDS
+        )
+    elif session.plan_use_seconds < _MAX_PLAN_USE_SECONDS:
+        return
+    session.plan_use_seconds = 0.0
+    # The statement has succeeded, so its rows must be returned. If the connection breaks
+    # here, the next statement reports it.
+    with contextlib.suppress(Exception):
+        session.driver.execute("DISCARD PLANS")

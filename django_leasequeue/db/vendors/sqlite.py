@@ -154,7 +154,7 @@ class SQLiteStatements(BaseJobStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due_jobs_sql(self, single: bool, bounds: LaneBounds | None = None) -> str:
+    def start_due_jobs_sql(self, limit: int, bounds: LaneBounds | None = None) -> str:
         return f"""
             UPDATE {self.table} NOT INDEXED SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id IN (
@@ -164,7 +164,9 @@ class SQLiteStatements(BaseJobStatements):
             RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at
         """
 
-    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
+    def lock_due_jobs_sql(
+        self, limited: bool, limit: int, bounds: LaneBounds | None = None
+    ) -> str:
         return f"""
             SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
             FROM {self._table_with_index_hint(limited)}

@@ -1,10 +1,11 @@
 """On PostgreSQL, polls and claims are prepared, but only on a worker's own connection."""
 
 from contextlib import nullcontext
+from math import inf
 from unittest import mock
 
 import pytest
-from django.db import NotSupportedError, connection, connections
+from django.db import NotSupportedError, connection, connections, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db.vendors import prepared
@@ -59,15 +60,19 @@ def test_poll_of_named_queues_uses_generic_plan():
         assert reused.result() > 0
 
 
-def test_plans_for_claiming_and_settling_one_job_are_reused():
+@pytest.mark.parametrize("limits", [[1], [2, 3], [9, 20]], ids=str)
+def test_plans_for_claiming_and_settling_are_reused(limits):
     Job.objects.dispatch_many(add.spec(1, 2) for _ in range(2000))
 
     def work():
         with StatementTimeout("default"), connection.cursor() as cursor:
             cursor.execute(f"ANALYZE {Job._meta.db_table}")
-            for number in range(10):
-                [job] = claim(1)
-                Job.objects.settle([(job, Succeeded(f'"%s ü {number}"'))])
+            for limit in limits * 10:
+                jobs = claim(limit)
+                assert len(jobs) == limit
+                Job.objects.settle(
+                    [(job, Succeeded(f'"%s ü {job.id}"')) for job in jobs]
+                )
             cursor.execute(
                 "SELECT generic_plans > 0 FROM pg_prepared_statements "
                 "WHERE statement LIKE 'UPDATE%'"
@@ -76,13 +81,24 @@ def test_plans_for_claiming_and_settling_one_job_are_reused():
 
     with in_thread(work) as thread:
         assert thread.result() == [(True,), (True,)]
-    results = Job.objects.filter(status=Status.SUCCEEDED).values_list("result")
-    assert sorted(results) == [(f"%s ü {number}",) for number in range(10)]
+    results = Job.objects.filter(status=Status.SUCCEEDED).values_list("pk", "result")
+    assert len(results) == 10 * sum(limits)
+    assert all(result == f"%s ü {pk}" for pk, result in results)
 
 
-def test_slow_plan_from_small_table_is_discarded(monkeypatch):
+def test_claim_locks_no_more_jobs_than_its_limit():
+    JobFactory.create_batch(8)
+    with transaction.atomic():
+        claim(2)
+        with in_thread(lambda: claim(8)) as thread:
+            assert len(thread.result()) == 6
+
+
+@pytest.mark.parametrize("zero", ["_SLOW_STATEMENT_SECONDS", "_MAX_PLAN_USE_SECONDS"])
+def test_slow_plan_from_small_table_is_discarded(monkeypatch, zero):
     """Otherwise the query would keep scanning the whole table until the next ANALYZE."""
-    monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", 0)
+    monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", inf)
+    monkeypatch.setattr(prepared, zero, 0)
     monkeypatch.setattr(prepared, "_DISCARD_PLANS_INTERVAL_SECONDS", 0)
     JobFactory()
 
@@ -128,6 +144,7 @@ def alter_queue_column():
 
 def test_plans_are_not_discarded_repeatedly_on_slow_network(monkeypatch):
     """A statement that is always slow isn't replanned on every execution."""
+    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", inf)
     monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", 0)
 
     def poll():

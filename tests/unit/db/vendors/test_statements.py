@@ -50,13 +50,11 @@ def test_claims_select_the_fields_of_claimed_row(module, statements_class):
     expected = [COLUMNS.get(name, name) for name in ClaimedJobRow._fields]
     assert returned_columns(module, statements.select_claimed_jobs_sql()) == expected
     if module is not mysql:
-        assert (
-            returned_columns(module, statements.start_due_jobs_sql(False)) == expected
-        )
+        assert returned_columns(module, statements.start_due_jobs_sql(2)) == expected
     # These read a row before it is started, so they compute the last two columns.
     for sql in (
-        statements.lock_due_jobs_sql(False),
-        statements.lock_due_jobs_sql(True),
+        statements.lock_due_jobs_sql(False, 2),
+        statements.lock_due_jobs_sql(True, 2),
         statements.lock_job_by_id_sql(),
     ):
         columns = returned_columns(module, sql)
