@@ -81,13 +81,14 @@ def run_job(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
         )
-    default_id = str(UUID(context.idempotency_key))
     fields = JobFields(args, kwargs, context.meta)
-    message = TaskMessage.from_job(app, name, default_id, fields)
-    message.headers["retries"] += context.attempt - 1
-    if message.id == default_id:
+    message = TaskMessage.from_job(app, name, "", fields)
+    if not message.id:
         # Celery didn't send this job, so no group leads from the id to the job.
-        task_states.store_alias(message.id, context.job_id)
+        task_id = str(UUID(context.idempotency_key))
+        message = TaskMessage.from_job(app, name, task_id, fields)
+        task_states.store_alias(task_id, context.job_id)
+    message.headers["retries"] += context.attempt - 1
     run = _runs[context] = Run(context, message, fields.get_fingerprint())
     ending.adapt_backend(task.backend)
     if chords.is_unlock_task(task):
@@ -185,13 +186,13 @@ def _run_request(run: Run, task: Any) -> Any:
     signals.task_received.send(sender=None, request=request)
     request.on_accepted(os.getpid(), clock.now())
     tracer = _get_tracer(get_app(), task)
-    hard_limit, soft_limit = get_time_limits(task, request.time_limits)
     try:
-        with limits.enforce(run, request, soft_limit, hard_limit):
+        with limits.enforce(run, request):
             value, info, seconds, text = tracer(
                 request.id, request.args, request.kwargs, request.request_dict
             )
     except limits.HardLimitReached as interrupt:
+        hard_limit, _ = get_time_limits(task, request.time_limits)
         _end_at_hard_limit(run, request, hard_limit)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
