@@ -360,10 +360,14 @@ class TaskOptions:
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise a TypeError that names the task if the arguments don't match its signature."""
+        # Only the number and the names of the arguments matter, and they rarely vary.
+        if (shape := (len(args), *kwargs)) == vars(self).get("_last_valid_shape"):
+            return
         try:
             self.signature.bind(*args, **kwargs)
         except TypeError as error:
             raise self.build_arguments_error(self.signature, error) from None
+        vars(self)["_last_valid_shape"] = shape
 
     def build_arguments_error(
         self, signature: inspect.Signature, error: TypeError

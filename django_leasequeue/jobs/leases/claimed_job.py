@@ -131,49 +131,47 @@ class ClaimedJob:
         sent_at: float,
     ) -> ClaimedJob:
         """Build a ClaimedJob from a row returned by a claim that was sent at `sent_at`."""
-        due_at: db.RawTimestamp = get_due_time(row)
-        return cls(
-            id=row.id,
-            queue=row.queue,
-            task=row.task,
-            args=row.args,
-            kwargs=row.kwargs,
-            meta=row.meta,
-            errors_text=row.errors_text,
-            attempts=row.attempts,
-            max_attempts=row.max_attempts,
-            recoveries=row.recoveries,
-            lost_alone=row.lost_alone,
-            round=row.round,
-            concurrency_key=row.concurrency_key,
-            claims=row.claims,
-            claimed_at=row.claimed_at,
-            worker=worker,
-            token=token,
-            lease=lease,
-            safety_buffer=buffer,
-            renewed_at=sent_at,
-            timeout=row.timeout,
-            start_deadline=None if row.expires_in is None else sent_at + row.expires_in,
-            limits=None if row.limits is None else decode_json_column(row.limits),
-            due_at=due_at
-            if row.unblocked_at is None
-            else max(due_at, row.unblocked_at),
-            has_share=row.share is not None,
-            # A job with a concurrency key or limits has more probably waited for those.
-            may_have_followers=row.unblocked_at is not None
-            and row.concurrency_key is None
-            and row.limits is None,
-            group=row.group,
-            priority=row.priority,
-            schedule=row.schedule,
-            tick=None if row.tick is None else _to_datetime(row.tick),
-            trace_context=row.trace_context,
-            nonce=row.nonce,
-            created_at=row.created_at,
-            # A worker of an earlier release counts a crash without setting `redelivered`.
-            redelivered=bool(row.redelivered or row.recoveries),
+        # A call with this many keywords would take twice as long.
+        job = cls(
+            row.id,
+            row.queue,
+            row.task,
+            row.args,
+            row.kwargs,
+            row.meta,
+            row.errors_text,
+            row.attempts,
+            row.max_attempts,
+            row.recoveries,
+            row.lost_alone,
+            row.round,
+            row.concurrency_key,
+            row.claims,
+            row.claimed_at,
+            worker,
+            token,
+            lease,
+            buffer,
+            sent_at,
         )
+        job.timeout, job.trace_context = row.timeout, row.trace_context
+        job.group, job.priority, job.schedule = row.group, row.priority, row.schedule
+        job.nonce, job.created_at = row.nonce, row.created_at
+        job.has_share = row.share is not None
+        # A worker of an earlier release counts a crash without setting `redelivered`.
+        job.redelivered = bool(row.redelivered or row.recoveries)
+        job.due_at = get_due_time(row)
+        if row.unblocked_at is not None:
+            job.due_at = max(job.due_at, row.unblocked_at)
+            # A job with a concurrency key or limits has more probably waited for those.
+            job.may_have_followers = row.concurrency_key is None and row.limits is None
+        if row.expires_in is not None:
+            job.start_deadline = sent_at + row.expires_in
+        if row.limits is not None:
+            job.limits = decode_json_column(row.limits)
+        if row.tick is not None:
+            job.tick = _to_datetime(row.tick)
+        return job
 
     @property
     def errors(self) -> list[dict[str, Any]]:

@@ -9,7 +9,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from queue import Empty, SimpleQueue
 from typing import Any, Self, TypeVar
 
@@ -39,13 +39,20 @@ from django_leasequeue.worker.run import forks, leftover_state, transaction_rene
 _Item = TypeVar("_Item")
 # Interval at which a thread refreshes its cached list of Django's connections.
 _CONNECTION_LIST_REFRESH_SECONDS = 10.0
-# Per-thread state, with these attributes:
-#
-# - `connections`: the cached list of Django's connections.
-# - `block`: the outermost JobConnections context manager that is currently open.
-# - `innermost_block`: the innermost one.
-# - `reuse_connections`: whether to reuse connections even if CONN_MAX_AGE is 0.
-_thread_state = threading.local()
+
+
+class _ThreadState(threading.local):
+    # The cached list of Django's connections, and when it must be rebuilt.
+    connections: list[Any] | None = None
+    refresh_at = 0.0
+    # The outermost and the innermost JobConnections block that is currently open.
+    block: "JobConnections | None" = None
+    innermost_block: "JobConnections | None" = None
+    # Whether to reuse connections even if CONN_MAX_AGE is 0.
+    reuse_connections = False
+
+
+_thread_state = _ThreadState()
 
 
 class JobConnections:
@@ -75,9 +82,9 @@ class JobConnections:
     def __enter__(self) -> Self:
         install_connection_hooks()
         self._running_loop = get_running_loop_or_none()
-        self._enclosing_block = _get_innermost_block()
+        self._enclosing_block = _thread_state.innermost_block
         _thread_state.innermost_block = self
-        self._is_outermost_block = getattr(_thread_state, "block", None) is None
+        self._is_outermost_block = _thread_state.block is None
         if self._is_outermost_block:
             _thread_state.block = self
         for connection in _get_thread_connections():
@@ -96,7 +103,7 @@ class JobConnections:
                     # database session.
                     _drop_connection_on_error(connection, _end_session)
                 sessions.get_session_manager(connection).begin_job(
-                    keep=getattr(_thread_state, "reuse_connections", False)
+                    keep=_thread_state.reuse_connections
                 )
         return self
 
@@ -120,7 +127,7 @@ class JobConnections:
                 )
             if self._is_outermost_block and not self._is_before_task_call:
                 sessions.get_session_manager(connection).end_job()
-        _drop_abandoned_connections()
+        leftover_state.drop_abandoned_connections(_drop_connection)
         if self.sync_call_thread is not None:
             self.open_transaction_aliases += self.sync_call_thread.close(
                 was_interrupted=self._close_connections_on_exit
@@ -138,15 +145,6 @@ class JobConnections:
                 connection,
                 _end_session if self._is_outermost_block else _discard_if_broken,
             )
-
-
-def _drop_abandoned_connections() -> None:
-    for connection in leftover_state.pop_abandoned_connections():
-        _drop_connection(connection)
-
-
-def _get_innermost_block() -> JobConnections | None:
-    return getattr(_thread_state, "innermost_block", None)
 
 
 class _SyncCallThread:
@@ -196,7 +194,7 @@ class _SyncCallRouter(Executor):
         self._shared_thread = shared_thread
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        if (block := _get_innermost_block()) is None:
+        if (block := _thread_state.innermost_block) is None:
             return self._shared_thread.submit(call, *args, **kwargs)
         block.sync_call_thread = block.sync_call_thread or _SyncCallThread()
         return block.sync_call_thread.submit(partial(call, *args, **kwargs))
@@ -208,7 +206,7 @@ def keep_caller_sessions() -> Iterator[None]:
 
     This is for jobs that run in the middle of other code, which may have an open cursor.
     """
-    outer_block = getattr(_thread_state, "block", None)
+    outer_block = _thread_state.block
     _thread_state.block = outer_block or JobConnections()
     try:
         yield
@@ -291,8 +289,7 @@ def close_connections_outside_atomic() -> None:
 
 def stop_tracking_thread_connections() -> None:
     """Stop collecting the connections that this thread opens, until its next job."""
-    vars(_thread_state).pop("connections", None)
-    vars(_thread_state).pop("refreshed_at", None)
+    _thread_state.connections = None
 
 
 def _get_thread_connections() -> Sequence[Any]:
@@ -303,14 +300,11 @@ def _get_thread_connections() -> Sequence[Any]:
     sent. That signal isn't sent if the last step of connecting fails, so the list is
     also rebuilt periodically.
     """
-    now = clock.now()
-    if (
-        now - getattr(_thread_state, "refreshed_at", -_CONNECTION_LIST_REFRESH_SECONDS)
-        >= _CONNECTION_LIST_REFRESH_SECONDS
-    ):
-        _thread_state.connections = connections.all(initialized_only=True)
-        _thread_state.refreshed_at = now
-    return _thread_state.connections
+    cached, now = _thread_state.connections, clock.now()
+    if cached is None or now >= _thread_state.refresh_at:
+        cached = _thread_state.connections = [*connections.all(initialized_only=True)]
+        _thread_state.refresh_at = now + _CONNECTION_LIST_REFRESH_SECONDS
+    return cached
 
 
 def _on_connection_created(connection: Any, **_: Any) -> None:
@@ -319,15 +313,15 @@ def _on_connection_created(connection: Any, **_: Any) -> None:
     transaction_renewal.install_lease_renewal_hooks(connection)
     if connection_pools.is_pooled(connection, connection.connection):
         connection_pools.connections_needing_reset.add(connection.connection)
-    cached_connections = getattr(_thread_state, "connections", None)
+    cached_connections = _thread_state.connections
     if cached_connections is None:
         # No job has run in this thread. One long job may start thousands like it.
-        _drop_abandoned_connections()
+        leftover_state.drop_abandoned_connections(_drop_connection)
         leftover_state.track_project_connection(connection)
         return
     if connection not in cached_connections:
         cached_connections.append(connection)
-        if getattr(_thread_state, "block", None) is not None:
+        if _thread_state.block is not None:
             sessions.get_session_manager(connection).begin_job(keep=False)
     sessions.get_session_manager(connection).on_connected()
 
@@ -436,24 +430,17 @@ def _drop_connection(connection: Any) -> None:
             driver.close()
 
 
-_connection_hooks_installed = False
-
-
+@cache
 def install_connection_hooks() -> None:
     """Install the worker's hooks for database connections. Further calls do nothing.
 
     The hooks track each new connection, keep forked processes from using it, and test
     pooled connections at checkout. Connections that are already open are not affected.
     """
-    global _connection_hooks_installed
-    if not _connection_hooks_installed:
-        # Connect the receiver here rather than at import, so that it runs after the
-        # project's own receivers.
-        connection_created.connect(_on_connection_created)
-        connection_pools.enable_pool_health_checks(sessions.needs_health_check)
-        forks.register_fork_handler()
-        wrap_shared_sync_executor(_SyncCallRouter)
-        leftover_state.create_loops_on_demand(_get_innermost_block)
-        # Set the flag last, so other threads never skip the setup. Running the setup
-        # twice is harmless.
-        _connection_hooks_installed = True
+    # Connect the receiver here rather than at import, so that it runs after the
+    # project's own receivers. Two threads may get here at once, which is harmless.
+    connection_created.connect(_on_connection_created)
+    connection_pools.enable_pool_health_checks(sessions.needs_health_check)
+    forks.register_fork_handler()
+    wrap_shared_sync_executor(_SyncCallRouter)
+    leftover_state.create_loops_on_demand(lambda: _thread_state.innermost_block)

@@ -119,7 +119,8 @@ class SessionManager:
         self.idle_driver_connection: Any = None
         self._reuse_connections = False
         # The attributes of the Django connection before the current job, or None between jobs.
-        self._attributes_before_job: _AttributeSnapshot | None = None
+        self._attributes_before_job: dict[str, Any] | None = None
+        self._wrappers_before_job: list[Any] = []
         # Information about the current driver connection: the object that resets its
         # session (None if it can't be reused), the parameters and settings it was opened
         # with, when it expires, and since when it has been idle.
@@ -136,13 +137,27 @@ class SessionManager:
         """
         self._reuse_connections = keep
         if self._attributes_before_job is None:
-            self._attributes_before_job = _AttributeSnapshot(self._connection)
+            # With DEBUG on, Django records every query and only clears that log at each request.
+            clear_query_log(self._connection)
+            self._attributes_before_job = vars(self._connection).copy()
+            self._wrappers_before_job = get_execute_wrappers(self._connection).copy()
 
     def end_job(self) -> None:
-        """Restore the Django connection's attributes to those saved by begin_job()."""
-        attributes, self._attributes_before_job = self._attributes_before_job, None
-        if attributes is not None:
-            attributes.restore(self._connection)
+        """Restore the attributes and execute wrappers that begin_job() has saved."""
+        saved, self._attributes_before_job = self._attributes_before_job, None
+        connection, values = self._connection, vars(self._connection)
+        if saved is None or values["connection"] is not saved["connection"]:
+            # Don't restore the attributes of a connection that is still open, since
+            # they describe its live session. This happens with in-memory SQLite
+            # databases, which Django never closes.
+            return
+        if len(values) != len(saved):
+            # Keep cached properties: they hold facts about the server, some of which cost a query.
+            for name in values.keys() - saved.keys():
+                if isinstance(getattr(type(connection), name, None), cached_property):
+                    saved[name] = values[name]
+        connection.__dict__ = saved
+        get_execute_wrappers(connection)[:] = self._wrappers_before_job
 
     def on_connected(self) -> None:
         """Record that Django and the connection_created receivers have set up a new session."""
@@ -229,6 +244,8 @@ class SessionManager:
             return self._connection_params
         configured = [None, *_flatten_settings(connection).values()]
         before, params = attributes.copy(), self._original_get_params()
+        if params == self._connection_params and self.idle_driver_connection:
+            return params  # These were examined when the connection was opened.
         # Backends also set attributes in that call, which end_job() removes.
         for name, value in attributes.items():
             if name not in before or before[name] is not value:
@@ -371,35 +388,6 @@ def _was_closed_by_server(driver: Any) -> bool:
     poll = select.poll()
     poll.register(driver.fileno(), select.POLLIN)
     return bool(poll.poll(0))
-
-
-class _AttributeSnapshot:
-    """A shallow copy of the attributes and execute wrappers of a Django connection."""
-
-    __slots__ = ("_attribute_values", "_execute_wrappers")
-
-    def __init__(self, connection: Any) -> None:
-        # With DEBUG on, Django records every query and only clears that log at each request.
-        clear_query_log(connection)
-        self._attribute_values = vars(connection).copy()
-        self._execute_wrappers = get_execute_wrappers(connection).copy()
-
-    def restore(self, connection: Any) -> None:
-        """Restore the connection's attributes and execute wrappers from this snapshot."""
-        values, saved = vars(connection), self._attribute_values
-        if values["connection"] is not saved["connection"]:
-            # Don't restore the attributes of a connection that is still open, since
-            # they describe its live session. This happens with in-memory SQLite
-            # databases, which Django never closes.
-            return
-        values.update(saved)
-        get_execute_wrappers(connection)[:] = self._execute_wrappers
-        if len(values) == len(saved):
-            return
-        for name in values.keys() - saved.keys():
-            # Keep cached properties: they hold facts about the server, some of which cost a query.
-            if not isinstance(getattr(type(connection), name, None), cached_property):
-                del values[name]
 
 
 def reset_connection_state(connection: Any) -> None:

@@ -20,7 +20,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from django.db import connections
@@ -76,6 +76,11 @@ def _register_new_connection(connection: Any, **_: Any) -> None:
         _thread_state.register_connection(connection)
 
 
+@cache
+def _connect_receiver() -> None:
+    connection_created.connect(_register_new_connection)
+
+
 def inherit_connection_tracking() -> contextlib.AbstractContextManager[None]:
     """Return a block in which another thread's statements are cancelled with this thread's."""
     canceller = _thread_state.canceller
@@ -120,7 +125,7 @@ class StatementCanceller:
             # `context.step()` directly.
             yield
             return
-        connection_created.connect(_register_new_connection)
+        _connect_receiver()
         thread_connections = self._connections_by_thread[threading.get_ident()] = []
         _thread_state.canceller = self
         _thread_state.register_connection = partial(

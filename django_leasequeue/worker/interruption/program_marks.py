@@ -162,10 +162,9 @@ def _set_up_fork() -> None:
 
 def set_thread_owner(job: ClaimedJob | None) -> ClaimedJob | None:
     """Attribute this thread's new programs to a job, and return the previous job."""
-    thread = threading.current_thread()
-    previous = _get_owner(thread)
-    _set_owner(thread, job)
-    return previous
+    attributes = vars(threading.current_thread())
+    previous, attributes[_OWNER] = attributes.get(_OWNER), job and weakref.ref(job)
+    return previous() if previous else None
 
 
 def _get_job() -> ClaimedJob | None:
@@ -177,12 +176,9 @@ def _get_owner(instance: object) -> ClaimedJob | None:
     return reference() if reference else None
 
 
-def _set_owner(instance: object, job: ClaimedJob | None) -> None:
-    setattr(instance, _OWNER, job and weakref.ref(job))
-
-
 def _record_owner(method: Any, instance: Any, /, *args: Any, **kwargs: Any) -> Any:
-    _set_owner(instance, _get_job())
+    job = _get_job()
+    setattr(instance, _OWNER, job and weakref.ref(job))
     return method(instance, *args, **kwargs)
 
 

@@ -5,7 +5,7 @@ import contextlib
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from django_leasequeue.private_api.connections import has_had_errors
@@ -30,13 +30,13 @@ def track_project_connection(connection: Any) -> None:
         _project_threads_by_connection[connection] = threading.current_thread()
 
 
-def pop_abandoned_connections() -> Iterator[Any]:
-    """Yield the connections of ended threads, which a pool would never get back."""
+def drop_abandoned_connections(drop: Callable[[Any], None]) -> None:
+    """Drop the connections of ended threads, which a pool would never get back."""
     for connection, thread in _project_threads_by_connection.copy().items():
         if not _has_ended(thread):
             continue
         if _project_threads_by_connection.pop(connection, None) is not None:
-            yield connection
+            drop(connection)
 
 
 def _has_ended(thread: threading.Thread) -> bool:

@@ -1,6 +1,8 @@
 """Tests for TaskOptions: validation, argument binding and the task's dedup id."""
 
+import inspect
 import re
+from unittest import mock
 
 import pytest
 
@@ -146,3 +148,13 @@ def test_dedup_for(dedup, expected):
 def test_exception_options_accept_a_class_or_a_sequence(given):
     task_options = options(retry_on=given, discard_on=given)
     assert task_options.retry_on == task_options.discard_on == (OSError,)
+
+
+def test_arguments_of_the_same_shape_are_checked_once():
+    task = options(lambda a, b: None)
+    task.bind([1], {"b": 2})
+    with mock.patch.object(inspect.Signature, "bind", side_effect=AssertionError):
+        task.bind([3], {"b": 4})
+    for args, kwargs in [([1], {"a": 2}), ([1], {"a": 2}), ([], {"b": 2}), ([1], {})]:
+        with pytest.raises(TypeError):
+            task.bind(args, kwargs)

@@ -42,9 +42,9 @@ def require_psycopg_pool():
 
 
 @pytest.fixture
-def pooled(monkeypatch):
+def pooled():
     """Configure a pool of one connection, and close the pool after the test."""
-    monkeypatch.setattr(connections_module, "_connection_hooks_installed", False)
+    connections_module.install_connection_hooks.cache_clear()
     db_settings = connections["default"].settings_dict
     db_settings = {
         **db_settings,

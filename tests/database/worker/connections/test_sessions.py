@@ -175,7 +175,7 @@ def test_a_connection_without_autocommit_is_not_reused():
 def new_process(monkeypatch):
     """Reset connection tracking, as if this process had not run a job yet."""
     connection_created.disconnect(connections_module._on_connection_created)
-    monkeypatch.setattr(connections_module, "_connection_hooks_installed", False)
+    connections_module.install_connection_hooks.cache_clear()
     monkeypatch.setattr(os, "register_at_fork", lambda **_: None)
 
 
