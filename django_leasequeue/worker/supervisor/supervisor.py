@@ -12,6 +12,7 @@ immediately. In both cases, the supervisor releases a child's remaining jobs onl
 the child has exited.
 """
 
+import select
 import selectors
 from collections.abc import Callable
 from contextlib import closing
@@ -74,6 +75,10 @@ _MAX_INTERPRETER_EXIT_SECONDS = 120.0
 _MEMORY_CHECK_INTERVAL_SECONDS = 2.0
 # Seconds between checks for zombies. A handler for SIGCHLD would replace the project's.
 _REAP_INTERVAL_SECONDS = 5.0
+# Minimum seconds between two reads of the children's pipes. Waking up for each message
+# would cost a seventh of a short job's CPU time. A child's pipe is always read before the
+# child is killed or its exit is handled.
+_MIN_READ_INTERVAL_SECONDS = 0.02
 # Appended to the log message when a child dies before it is ready.
 _STARTUP_CRASH_LOG_SUFFIX = " during startup (see its output above)"
 
@@ -113,6 +118,7 @@ class Supervisor:
             check = partial(self._check_for_stalls, timeout)
             self._chores.append(Chore(check, get_stall_check_interval(timeout)))
         self._selector = selectors.DefaultSelector()
+        self._next_read_at = 0.0
 
     @property
     def has_lost_database(self) -> bool:
@@ -188,12 +194,16 @@ class Supervisor:
             self._child_pool.get_next_start_or_kill_time(),
         )
         pause = min(max(due_at - clock.now(), 0), self._chores.seconds_until_due)
+        if (rest := min(pause, self._next_read_at - clock.now())) > 0:
+            select.select([self._wakeup_pipe.read_fd], [], [], rest)
+            pause -= rest
         events = self._selector.select(pause)
         for key, _ in events:
             if key.data is None:
                 self._wakeup_pipe.clear()
                 continue
             self._read_child_messages(*key.data)
+            self._next_read_at = clock.now() + _MIN_READ_INTERVAL_SECONDS
             if key.data[1].is_pipe_closed:
                 self._selector.unregister(key.fd)
         while not self._main_loop_calls.empty():
