@@ -99,15 +99,15 @@ def create_essential_thread(
     Exiting makes the failure visible. Otherwise the process would look healthy
     although, for example, it no longer stores outcomes or renews leases.
     """
-    handlers = _failure_handlers.copy()
-    return threading.Thread(
-        target=partial(_call_and_report_error, handlers)
-        if handlers
-        else call_and_exit_on_error,
-        args=(_call_without_tracing, target, *args),
-        name=name,
-        daemon=True,
-    )
+    run = make_essential(target)
+    return threading.Thread(target=run, args=args, name=name, daemon=True)
+
+
+def make_essential(target: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `target` so that it runs as the worker's own code, and its error ends the worker."""
+    if handlers := _failure_handlers.copy():
+        return partial(_call_and_report_error, handlers, _call_without_tracing, target)
+    return partial(call_and_exit_on_error, _call_without_tracing, target)
 
 
 def _call_and_report_error(

@@ -3,6 +3,9 @@
 The loop claims as many jobs as can start immediately or very soon, until it is asked to
 stop or reaches its job limit. It then waits until the running jobs finish, the shutdown
 timeout expires, or an immediate shutdown is requested.
+
+While the loop sleeps, a thread that has finished a job may take a turn for it: see
+execution/stand_in.py.
 """
 
 import threading
@@ -24,7 +27,7 @@ from django_leasequeue.worker import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.worker.child import waiting
 from django_leasequeue.worker.child.claimer import Claimer, JobSource
 from django_leasequeue.worker.child.isolation import JobIsolationPolicy
-from django_leasequeue.worker.child.waiting import Found, Until
+from django_leasequeue.worker.child.waiting import Found, Until, Wait
 from django_leasequeue.worker.chores.chore import BackgroundChore, Chore, ChoreList
 from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
 from django_leasequeue.worker.chores.pruner import Pruner, TimedPruner
@@ -36,7 +39,7 @@ from django_leasequeue.worker.execution.deadlocks import DeadlockDetector
 from django_leasequeue.worker.execution.executor import Executor
 from django_leasequeue.worker.execution.runs import HeldRuns
 from django_leasequeue.worker.execution.thread_pool import ThreadPool
-from django_leasequeue.worker.liveness import ThreadWatch
+from django_leasequeue.worker.liveness import StallDetectionPause, ThreadWatch
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.reporting import output
@@ -59,6 +62,10 @@ _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 _TELEMETRY_FLUSH_SECONDS = 1.0
 # An upper bound on the total seconds spent waiting for threads when the loop shuts down.
 _MAX_SHUTDOWN_CLEANUP_SECONDS = 60.0
+# Maximum seconds to wait for a job's thread that is storing its outcome and will poll next.
+_MAX_STAND_IN_WAIT_SECONDS = 0.05
+# After a turn of a job's thread, the loop sleeps on if it wakes at most this much too late.
+_MAX_OVERSLEEP_SECONDS = 0.005
 _DEADLOCK_REASON = "they wait for a lock that an interrupted task may have left held"
 
 
@@ -111,6 +118,13 @@ class WorkerLoop:
             options, link, held_runs, stop, wakeup.wake, reachability, thread_pool_class
         )
         self._executor.get_release_reason = self._get_release_reason
+        self._executor.stand_in.take_turn = self._take_turn_in_job_thread
+        # The loop's thread holds this lock, except while it sleeps between two turns.
+        self._turn_lock = threading.Lock()
+        self._turn_lock.acquire()
+        self._last_turn, self._has_claim_failed = _Turn(Found.CHANGE), False
+        # The event and the `clock.now()` time that end the loop's current sleep.
+        self._sleep_ends = Until.NOTHING, 0.0
         self.thread_pool = self._executor.thread_pool
         usage = UsageReporter(self._executor.measure_usage, link.report_usage)
         # Report before the process is ready, so that its first heartbeat has the numbers.
@@ -210,12 +224,9 @@ class WorkerLoop:
         for chore in (self._executor.run_counter, *self._background_chores):
             chore.start()
         try:
-            while (
-                not self._stop_state.is_requested
-                and self._jobs_until_stop != 0
-                and not self._stop_state.process_replacement_reason
-            ):
+            while self._is_claiming:
                 self._take_turn()
+                self._wait_for_next_turn()
                 self._retire_after_max_jobs()
                 stall_watch.record_progress()
             self._stop_claiming()
@@ -227,11 +238,42 @@ class WorkerLoop:
 
     # --- One turn of the loop
 
+    @property
+    def _is_claiming(self) -> bool:
+        return (
+            not self._stop_state.is_requested
+            and self._jobs_until_stop != 0
+            and not self._stop_state.process_replacement_reason
+        )
+
     def _take_turn(self) -> None:
         self._do_due_chores()
-        turn = self._claim_jobs()
-        self._start_jobs(turn)
-        self._wait(turn)
+        self._last_turn = self._start_jobs(self._claim_jobs())
+
+    def _take_turn_in_job_thread(self) -> None:
+        """Take a turn for the sleeping loop, or else wake the loop to take it."""
+        # Claims that keep failing count as a stall, which must be that of one thread.
+        if self._has_claim_failed or not self._turn_lock.acquire(blocking=False):
+            self._wakeup.wake()
+            return
+        try:
+            self._retire_after_max_jobs()
+            if self._is_claiming:
+                self._take_turn()
+            if self._last_turn.found is Found.LAST_JOBS:
+                self._last_turn = self._last_turn._replace(found=Found.NEXT_JOBS)
+            if not (self._is_claiming and self._can_keep_sleeping(self._last_turn)):
+                self._wakeup.reschedule()
+        finally:
+            self._turn_lock.release()
+
+    def _can_keep_sleeping(self, turn: _Turn) -> bool:
+        """Return whether the loop's current sleep suits a turn that a job's thread took."""
+        if turn.claim is None or turn.is_batch_done:
+            return False
+        wait, (until, ends_at) = self._choose_wait(turn), self._sleep_ends
+        oversleep = ends_at - clock.now() - wait.seconds
+        return wait.until is until and oversleep <= _MAX_OVERSLEEP_SECONDS
 
     def _do_due_chores(self) -> None:
         self._executor.queue_callbacks_for_killed_runs()
@@ -257,6 +299,7 @@ class WorkerLoop:
         was_busy = len(self._held_runs) > 0 or self._has_background_work()
         limit, sent_at = 1 if solo else limit, clock.now()
         claim = self._claimer.claim(limit, solo, executor.free_capacity)
+        self._has_claim_failed = claim is None
         if claim is None:
             return _Turn(Found.ERROR, self._claimer.retry_delay)
         self._share_sweeper.record_claim(claim)
@@ -300,19 +343,46 @@ class WorkerLoop:
         due_in = None if sleep.relies_on_peers else claim.seconds_until_due
         return _Turn(found, self._poll_backoff.next_delay(due_in, sleep.poll_interval))
 
-    def _start_jobs(self, turn: _Turn) -> None:
+    def _start_jobs(self, turn: _Turn) -> _Turn:
+        """Start the claimed jobs. Return the turn, as NO_ROOM if they fill this process."""
         if (claim := turn.claim) is not None:
             self._executor.start_jobs(claim.jobs, turn.batch_seconds)
             self._idle_sleep.record_jobs_found(-(claim.seconds_until_due or 0))
             self._poll_backoff.reset()
             self._count_towards_job_limits(len(claim.jobs))
+        if (
+            turn.found is Found.ENOUGH_JOBS
+            and not self._executor.get_max_jobs_to_claim()
+        ):
+            return turn._replace(found=Found.NO_ROOM)
+        return turn
 
-    def _wait(self, turn: _Turn) -> None:
-        """Wait until the next turn. The loop sleeps nowhere else."""
-        is_done = turn.is_batch_done
-        if is_done and self._executor.wait_until(is_done, turn.batch_seconds):
-            return
-        seconds, until = waiting.choose_wait(
+    def _wait_for_next_turn(self) -> None:
+        """Wait as the last turn requires, whichever thread took it."""
+        while self._is_claiming:
+            turn, is_done = self._last_turn, self._last_turn.is_batch_done
+            if is_done and self._executor.wait_until(is_done, turn.batch_seconds):
+                return
+            wait = self._choose_wait(turn)
+            self._sleep_ends = wait.until, clock.now() + wait.seconds
+            self._wakeup.was_rescheduled = False
+            self._turn_lock.release()
+            try:
+                is_needed = self._sleep(wait)
+                if self._executor.is_queue_empty:
+                    self._executor.stand_in.wait(_MAX_STAND_IN_WAIT_SECONDS)
+            finally:
+                # If there is a stall, it is in the thread that is taking a turn.
+                with StallDetectionPause():
+                    self._turn_lock.acquire()
+            # A job's thread may have just polled. Another poll follows soon in any case.
+            latest = self._last_turn
+            has_polled = latest is not turn and latest.found is Found.NEXT_JOBS
+            if not self._wakeup.was_rescheduled and (is_needed or not has_polled):
+                return
+
+    def _choose_wait(self, turn: _Turn) -> Wait:
+        return waiting.choose_wait(
             turn.found,
             turn.delay,
             poll_interval=self._idle_sleep.poll_interval,
@@ -320,13 +390,19 @@ class WorkerLoop:
             holds_jobs=bool(self._held_runs),
             free_capacity=self._executor.free_capacity,
         )
+
+    def _sleep(self, wait: Wait) -> bool:
+        """Sleep, and return whether the loop was woken from a sleep that ignores new jobs."""
+        seconds, until = wait
+        if until is Until.WOKEN:
+            self._idle_sleep.record_unavailable()
         if until is Until.NEW_JOB:
             self._idle_sleep.sleep(seconds)
-        elif until is Until.WOKEN:
-            self._idle_sleep.record_unavailable()
-            self._wakeup.sleep(seconds)
+        elif until is not Until.NOTHING:
+            return self._wakeup.sleep(seconds)
         elif seconds:
             time.sleep(seconds)
+        return False
 
     def _count_towards_job_limits(self, claimed: int) -> None:
         """Count claimed jobs against --stop-after and --max-jobs."""
@@ -379,7 +455,7 @@ class WorkerLoop:
             # Let a timed worker fire schedules and prune, however soon it reaches --stop-after.
             while self._has_background_work() and not self._stop_state.is_requested:
                 self._do_due_chores()
-                self._wait(_Turn(Found.NO_ROOM))
+                self._sleep(self._choose_wait(_Turn(Found.NO_ROOM)))
         elif self._options.has_one_job_per_process:
             # The next child must wait for this one's job, but schedules must not.
             self._wait_for_running_jobs(until=StopLevel.GRACEFUL)
@@ -423,7 +499,7 @@ class WorkerLoop:
             remaining = self._get_seconds_until_deadline()
             if remaining <= 0:
                 return
-            self._wait(_Turn(Found.NO_ROOM, remaining))
+            self._sleep(self._choose_wait(_Turn(Found.NO_ROOM, remaining)))
 
     def _get_seconds_until_deadline(self) -> float:
         deadline = self._stop_state.get_deadline(self._options.shutdown_timeout)

@@ -167,7 +167,7 @@ def share_connections(database: str) -> Iterator[None]:
     # The project's code may have run in this thread, on import or in a receiver.
     close_connections_outside_atomic()
     stop_tracking_thread_connections()
-    with _set_shared_database(database):
+    with set_shared_database(database):
         try:
             yield
         finally:
@@ -178,11 +178,12 @@ def share_connections(database: str) -> Iterator[None]:
 
 def use_own_connection() -> AbstractContextManager[None]:
     """Suspend sharing in this thread, for the project's code, which may change its session."""
-    return _set_shared_database(None)
+    return set_shared_database(None)
 
 
 @contextmanager
-def _set_shared_database(database: str | None) -> Iterator[None]:
+def set_shared_database(database: str | None) -> Iterator[None]:
+    """Make this thread borrow shared connections of `database` in the block, or none."""
     previous, _thread_state.database = _thread_state.database, database
     try:
         yield

@@ -33,6 +33,7 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.execution.runs import HeldRuns, KilledRun, Run
+from django_leasequeue.worker.execution.stand_in import StandIn
 from django_leasequeue.worker.execution.thread_pool import ThreadPool, TooManyThreads
 from django_leasequeue.worker.execution.timeout_policy import TimeoutPolicy
 from django_leasequeue.worker.interruption.programs import end_programs
@@ -88,7 +89,10 @@ class Executor:
         self._database = options.database
         self._supervisor_link, self._held_runs = link, held_runs
         self._stop_state = stop
-        self._wake_worker_loop = wake
+        self.stand_in = StandIn(
+            options.database, partial(self._end_sync_run, should_write=True), wake
+        )
+        self._wake_worker_loop = self.stand_in.wake_loop
         self._database_reachability = reachability
         self._is_stopping = lambda: stop.is_requested
         # The worker loop sets this. See JobContext.get_release_reason.
@@ -110,7 +114,7 @@ class Executor:
             )
         try:
             self._thread_pool = thread_pool_class(
-                options.threads, self._run_sync_job, self._on_capacity_freed
+                options.threads, self._run_sync_job, self._after_sync_job
             )
         except TooManyThreads:
             # Stop the threads started above, since a web process outlives this error.
@@ -349,7 +353,9 @@ class Executor:
         stopped. Return the number of callbacks still running, which can't be stopped
         either.
         """
-        self._outcome_writer.close(seconds)
+        deadline = clock.now() + seconds
+        self.stand_in.close(seconds / 2)
+        self._outcome_writer.close(deadline - clock.now())
         self.queue_callbacks_for_killed_runs()
         running_callbacks = (
             self._callback_threads.close(_SHUTDOWN_CALLBACK_WAIT_SECONDS)
@@ -398,14 +404,31 @@ class Executor:
                     # A crash in the hook must count, even if the task wasn't called.
                     self._report_start_to_supervisor(run)
                 outcome = outcome_writes.store_with_writes(run, outcome, self._database)
-            if (settled := run.context.settle_result) is None:
-                self._submit_outcome(run, outcome)
-            elif self._held_runs.mark_outcome_decided(run):
-                self._end_settled_run(run, outcome, settled)
+            run.task_outcome = outcome
         except BaseException as error:
             self._submit_outcome(run, _handle_internal_error(run, error))
         finally:
             self._mark_run_inactive(run)
+
+    def _after_sync_job(self, run: Run) -> None:
+        """End a run, as a stand-in if its thread has nothing else to do."""
+        can_stand_in = (
+            self._thread_pool.free_capacity >= 0
+            and self._outcome_writer.is_idle
+            and not self._is_stopping_or_retiring
+        )
+        if not (can_stand_in and self.stand_in.try_to_end_run(run)):
+            self._end_sync_run(run)
+
+    def _end_sync_run(self, run: Run, should_write: bool = False) -> None:
+        """Pass on the task's outcome, if any, and count its thread as free."""
+        if (outcome := run.task_outcome) is not None:
+            if (settled := run.context.settle_result) is None:
+                self._submit_outcome(run, outcome, should_write)
+            elif self._held_runs.mark_outcome_decided(run):
+                self._end_settled_run(run, outcome, settled)
+        self._thread_pool.mark_thread_free()
+        self._on_capacity_freed()
 
     def _try_start_run(self, run: Run) -> bool:
         """Mark a run as started; return False if it must be released or cancelled instead."""
@@ -512,11 +535,17 @@ class Executor:
         assert run.job_table_index is not None
         self._supervisor_link.report_job_started(run.job, run.job_table_index)
 
-    def _submit_outcome(self, run: Run, outcome: Outcome) -> None:
-        """Queue a run's outcome for storing, unless its job has already been released."""
+    def _submit_outcome(
+        self, run: Run, outcome: Outcome, should_write: bool = False
+    ) -> None:
+        """Write or queue a run's outcome, unless its job has already been released."""
         if run.context.lost_database:
             self._database_reachability.mark_unreachable()
-        if self._held_runs.mark_outcome_decided(run):
+        if not self._held_runs.mark_outcome_decided(run):
+            return
+        if should_write:
+            self._outcome_writer.write_or_queue_outcome(run, outcome)
+        else:
             self._outcome_writer.queue_outcome(run, outcome)
 
     def _on_outcomes_stored(self, finished_runs: list[tuple[Run, str]]) -> None:

@@ -30,9 +30,9 @@ class MainThreadPool(ThreadPool):
         self,
         capacity: int,
         run_job: Callable[[Run], None],
-        on_freed: Callable[[], None],
+        after_job: Callable[[Run], None],
     ) -> None:
-        super().__init__(capacity, run_job, on_freed)
+        super().__init__(capacity, run_job, after_job)
         self._has_stopped = threading.Event()
         self._signal_handlers: dict[int, Any] = {}
 

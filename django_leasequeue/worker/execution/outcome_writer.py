@@ -2,7 +2,8 @@
 
 Outcomes that arrive during one write go into the next. If more claimed jobs are waiting
 to run, the thread waits briefly for their outcomes to fill the batch. It also does that
-after expect_outcomes(). Otherwise it writes immediately.
+after expect_outcomes(). Otherwise it writes immediately. A job's thread may also make
+the first attempt itself: see stand_in.py.
 
 An outcome is never discarded. The write is retried until it succeeds or the job's row
 shows that the lease was lost. If the database rejects an outcome's result or error
@@ -11,6 +12,7 @@ text, the outcome is stored without it.
 
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 
@@ -91,6 +93,7 @@ class OutcomeWriter:
         self._on_outcomes_stored = on_outcomes_stored
         self._has_queued_jobs = has_backlog
         self._statement_timeout = StatementTimeout(database)
+        self._caller_statement_timeout = StatementTimeout(database)
         self._database_retry = StallReportingRetry(
             "store the outcomes of jobs", database
         )
@@ -98,6 +101,7 @@ class OutcomeWriter:
         self._pending_outcomes: list[PendingOutcome] = []
         # How many outcomes the next batch waits for, and until which `clock.now()` time.
         self._expected_batch = 0, 0.0
+        self._is_waiting = True
         self._shutdown_flush_deadline = float("inf")
         self._stall_watch: ThreadWatch
         self.thread = create_essential_thread(
@@ -108,6 +112,22 @@ class OutcomeWriter:
     def queue_outcome(self, run: Run, outcome: Outcome) -> None:
         """Queue an outcome to be stored, without blocking."""
         self._outcome_queue.put(PendingOutcome(run, outcome))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no batch is being written or collected, which a new outcome should join."""
+        return self._is_waiting and self._expected_batch[1] < clock.now()
+
+    def write_or_queue_outcome(self, run: Run, outcome: Outcome) -> None:
+        """Try once to store an outcome in the calling thread, and queue it if that fails."""
+        result = None
+        # The writer's thread reports the error, if its own attempt fails too.
+        with suppress(Exception), self._caller_statement_timeout:
+            [result] = self._job_queryset.settle([(run.job, outcome)])
+        if result is None or result.write_status is SettleStatus.BUSY:
+            self.queue_outcome(run, outcome)
+        else:
+            self._handle_write_results([(PendingOutcome(run, outcome), result)])
 
     def expect_outcomes(self, count: int, seconds: float) -> None:
         """Delay the next write until `count` outcomes are queued or `seconds` have passed."""
@@ -168,8 +188,10 @@ class OutcomeWriter:
             )
             timeout = max(min(first, self._shutdown_flush_deadline) - clock.now(), 0)
         try:
+            self._is_waiting = timeout is None
             with StallDetectionPause():
                 entry = self._outcome_queue.get(timeout=timeout)
+            self._is_waiting = False
             (count, deadline), self._expected_batch = self._expected_batch, (0, 0.0)
             while entry is not None:
                 self._pending_outcomes.append(entry)

@@ -38,6 +38,8 @@ class Run:
     # The run's index in the shared memory table of started jobs, reserved until its
     # outcome is stored.
     job_table_index: int | None = None
+    # The outcome with which a sync task has ended.
+    task_outcome: Outcome | None = None
     # Whether the outcome is decided, because the task ended or the job was released.
     is_outcome_decided: bool = False
     # Whether outcome_writes.py has sent a COMMIT, whose reply may have been lost.

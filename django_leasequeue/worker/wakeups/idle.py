@@ -168,7 +168,7 @@ class NotificationSleep(IdleSleep):
     def sleep(self, seconds: float) -> None:
         if self._listener_thread.ident is None:
             self._listener_thread.start()
-        self._is_available = True
+        self._is_available, self._is_fallback_poll = True, False
         self._report_changed_load()
         with self._lock:
             self._is_worker_asleep = not self._pending_notifications

@@ -30,23 +30,29 @@ class Wakeup:
     """
 
     def __init__(self) -> None:
-        self._wakeup_signals: SimpleQueue[None] = SimpleQueue()
+        self._wakeup_signals: SimpleQueue[bool] = SimpleQueue()
+        # Whether reschedule() alone ended the last interrupted sleep.
+        self.was_rescheduled = False
 
     def wake(self) -> None:
         """Interrupt the current sleep, or make the next one return immediately."""
-        self._wakeup_signals.put(None)
+        self._wakeup_signals.put(False)
+
+    def reschedule(self) -> None:
+        """Like wake(), but only so that the sleeper decides anew how to sleep."""
+        self._wakeup_signals.put(True)
 
     def sleep(self, seconds: float) -> bool:
         """Sleep for up to `seconds`, and return whether `wake()` interrupted the sleep."""
         try:
             with StallDetectionPause():
-                self._wakeup_signals.get(timeout=max(seconds, 0))
+                self.was_rescheduled = self._wakeup_signals.get(timeout=max(seconds, 0))
         except Empty:
             return False
         # Discard any further queued wakeups. The caller is about to poll anyway, and
         # once is enough.
         while not self._wakeup_signals.empty():
-            self._wakeup_signals.get()
+            self.was_rescheduled &= self._wakeup_signals.get()
         return True
 
 
@@ -108,7 +114,7 @@ class SelfPipe:
 
 
 class IdleSleep:
-    """Sleeps between polls after a claim found no job. Use it only in the loop's thread.
+    """Sleeps between polls after a claim found no job. Only the loop's thread sleeps.
 
     This base class doesn't wake up when a job is dispatched; its subclasses do.
     """

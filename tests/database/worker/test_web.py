@@ -316,7 +316,9 @@ def test_goes_on_after_a_timeout_and_sys_exit():
 def test_failed_thread_releases_the_jobs_instead_of_exiting(settings):
     settings.LEASEQUEUE = {"SHUTDOWN_TIMEOUT": 0}
     tasks.add.dispatch(1, 2)
-    with mock.patch.object(OutcomeWriter, "_write_batch", side_effect=MemoryError):
+    with mock.patch.object(
+        OutcomeWriter, "write_or_queue_outcome", side_effect=MemoryError
+    ):
         assert call_view()["status"] == "error"
     assert call_view() == {"status": "drained", "succeeded": 1}
 

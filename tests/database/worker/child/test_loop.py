@@ -1,17 +1,20 @@
 """Tests for when the worker loop polls and checks followers, with its timers turned off."""
 
+import threading
 from functools import partial
 
 import pytest
 from django.core.management import call_command
+from django.db import connections
 
-from django_leasequeue import Group, chain
+from django_leasequeue import Group, Retry, chain
+from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child import claimer, loop, waiting
 from django_leasequeue.worker.chores import dependency_checker
 from django_leasequeue.worker.chores.chore import BackgroundChore, Chore
 from django_leasequeue.worker.wakeups import idle
-from tests.support.helpers import DEADLINE
+from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row, temporary_task
 from tests.support.workflows import dispatch, spec
 from tests.tasks import add, fail
@@ -35,6 +38,7 @@ def no_timers(monkeypatch):
     monkeypatch.setattr(loop, "create_idle_sleep", create_idle_sleep)
     for module, name in [
         (waiting, "_POLL_AFTER_CLAIM_SECONDS"),
+        (waiting, "_POLL_AFTER_STAND_IN_SECONDS"),
         (waiting, "HELD_JOB_CHECK_INTERVAL_SECONDS"),
         (dependency_checker, "_CHECK_SECONDS"),
         (dependency_checker, "_FULL_SCAN_INTERVAL_SECONDS"),
@@ -43,8 +47,10 @@ def no_timers(monkeypatch):
     monkeypatch.setattr(dependency_checker, "_CHECK_DURATION_FACTOR", 0)
 
 
-def run_worker(count):
-    call_command("runjobs", "--in-process", f"--stop-after={count}", verbosity=0)
+def run_worker(count, *arguments):
+    call_command(
+        "runjobs", "--in-process", f"--stop-after={count}", *arguments, verbosity=0
+    )
 
 
 def count_calls(monkeypatch, owner, name):
@@ -82,6 +88,69 @@ def test_chain_needs_no_check_and_no_empty_poll(monkeypatch):
     # There is one check at the start, and one at the end.
     assert unblocked == [0, 0]
     assert [len(claim.jobs) for claim in claims] == [1] * 5
+
+
+@pytest.fixture
+def is_loop_asleep(monkeypatch):
+    """Return a function that tells whether the loop sleeps with no wake-up pending."""
+    sleeping, sleep = [], loop.WorkerLoop._sleep
+
+    def record(self, wait):
+        sleeping[:] = [self._wakeup] if wait.seconds > 1 else []
+        try:
+            return sleep(self, wait)
+        finally:
+            sleeping.clear()
+
+    monkeypatch.setattr(loop.WorkerLoop, "_sleep", record)
+    return lambda: any(wakeup._wakeup_signals.empty() for wakeup in sleeping)
+
+
+@pytest.mark.parametrize("kind", ["plain", "atomic", "chain", "key"])
+def test_one_thread_runs_stores_and_claims(monkeypatch, is_loop_asleep, kind):
+    calls, job_connections = [], set()
+
+    def record(name):
+        calls.append((name, threading.current_thread()))
+
+    def work():
+        record("run")
+        job_connections.add(connections["default"])
+        # After the last claim, the loop no longer sleeps between turns.
+        eventually(lambda: len(calls) > 7 or is_loop_asleep())
+
+    def spy(name, method):
+        def call(*args, **kwargs):
+            record(name)
+            if connections["default"] in job_connections and kind != "atomic":
+                record("used the job's connection")
+            return method(*args, **kwargs)
+
+        monkeypatch.setattr(JobQuerySet, name, call)
+
+    spy("claim", JobQuerySet.claim)
+    spy("settle", JobQuerySet.settle)
+    with temporary_task(work, name="tests.work", atomic=kind == "atomic") as task:
+        specs = [task.using(concurrency="a" if kind == "key" else None).spec()] * 3
+        dispatch(*(chain(*specs) if kind == "chain" else specs))
+        run_worker(3, f"--threads={4 if kind in ('chain', 'key') else 1}")
+    assert [name for name, _ in calls] == ["claim", "run", "settle"] * 3
+    assert len({thread for _, thread in calls[1:]}) == 1
+
+
+def test_loop_waits_for_a_retry_that_a_job_thread_has_stored(is_loop_asleep):
+    """The loop fell asleep without room, and has to learn when the retry is due."""
+    errors = [Retry(0.05)]
+
+    def work():
+        if errors:
+            eventually(is_loop_asleep)
+            raise errors.pop()
+
+    with temporary_task(work, name="tests.work", max_attempts=2) as task:
+        job = task.dispatch().job
+        run_worker(2, "--threads=1")
+    assert row(job)["status"] == "succeeded"
 
 
 @pytest.mark.parametrize("kind", [Chore, partial(BackgroundChore, thread="test-chore")])

@@ -124,7 +124,7 @@ async def query():
             "leasequeue-async",
         ),
         (query, False, JobConnections, "__exit__", "leasequeue-async-db_0"),
-        (plain, False, type(Job.objects.none()), "settle", "leasequeue-settler"),
+        (plain, False, type(Job.objects.none()), "settle", "leasequeue-1"),
     ],
 )
 def test_hang_in_the_workers_code_is_a_stall(

@@ -447,7 +447,7 @@ def test_thread_pool_closes_idle_connections(monkeypatch):
         run(write)
         seen.append(connections["default"])
 
-    pool = ThreadPool(1, work, int)
+    pool = ThreadPool(1, work, id)
     try:
         pool.start([object()])
         eventually(lambda: seen and sessions.get_driver_connection(seen[0]) is None)

@@ -270,6 +270,7 @@ def test_fast_jobs_are_prefetched_and_slow_jobs_are_not(
 
 def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
     """Otherwise, a crash wouldn't count against a job that ran but has no stored outcome."""
+    working.leave_outcomes_to_writer()
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, 1).job]
         working.start_all()
@@ -292,6 +293,7 @@ def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
 def test_no_claims_while_too_many_outcomes_are_unstored(request):
     """The supervisor sets the limit on how many jobs a child may hold."""
     working = ExecutorHarness(max_held_jobs=options.MAX_JOBS_PER_CLAIM + 1)
+    working.leave_outcomes_to_writer()
     request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, number).job for number in range(2)]

@@ -142,7 +142,7 @@ def test_jobs_finish_while_logging_blocks(blocking, blocker):
 
 def test_blocked_sql_logging_does_not_block_worker(blocker, settings, caplog):
     def emit(record):
-        if record.threadName == "leasequeue-settler":
+        if "status = 'succeeded'" in record.sql and record.threadName != "MainThread":
             blocker()
 
     expected = {"succeeded": 1}

@@ -46,6 +46,7 @@ def test_claim_for_two_jobs_is_classified(result, found):
         (Found.NOTHING_DUE, {"seconds_until_chore": 2}, Wait(2, Until.NEW_JOB)),
         (Found.LAST_JOBS, {}, Wait(0.05, Until.NEW_JOB)),
         (Found.LAST_JOBS, {"poll_interval": 0.01}, Wait(0.01, Until.NEW_JOB)),
+        (Found.NEXT_JOBS, {}, Wait(0.01, Until.NEEDED)),
         (Found.SOME_JOBS, {}, Wait(0.0005)),
         (Found.ENOUGH_JOBS, {}, Wait(0.0001)),
         (Found.SOME_JOBS, {"free_capacity": -1}, Wait()),
@@ -77,5 +78,5 @@ def test_limited_jobs_are_awaited_about_as_long_as_their_claim(
     flag, found, has_row_locks, until
 ):
     for took, seconds in ((0, 0.01), (0.03, 0.03), (9, 0.05)):
-        wait = waiting.choose_batch_wait(claim(1, 0, flag), found, took, has_row_locks)
+        wait = waiting.choose_batch_wait(claim(2, 0, flag), found, took, has_row_locks)
         assert wait == (Wait(seconds, until) if until else Wait())
