@@ -247,7 +247,7 @@ class PostgreSQLStatements(BaseJobStatements):
         return f"""
             UPDATE {self.table} SET {UNBLOCK_JOB_SQL},
                 {self._mark_running_assignments("%(now)s::timestamptz")}
-            WHERE status = 'pending' AND id = ANY((SELECT %(ids)s::bigint[])::bigint[])
+            WHERE status = 'pending' AND id = ANY({_array_sql("ids")})
         """
 
     def select_claimed_jobs_sql(self) -> str:

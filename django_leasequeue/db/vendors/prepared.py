@@ -13,7 +13,6 @@ until the table is analyzed, even if it has grown a thousandfold. So the cached 
 are discarded after a slow statement, and regularly while the connection is busy.
 """
 
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -89,6 +88,12 @@ def fetch_rows(
         with connection.cursor() as cursor:
             cursor.execute(sql, params)
             return cursor.fetchall()
+    if session.plan_use_seconds >= _MAX_PLAN_USE_SECONDS:
+        # An error here aborts the transaction, so it must be raised. Discard the plans
+        # before the statement, whose rows the error would otherwise lose.
+        session.plan_use_seconds = 0.0
+        with connection.wrap_database_errors:
+            session.driver.execute("DISCARD PLANS")
     started = clock.now()
     cursor = session.get_cursor(sql)
     wrapped = wrap_cursor(connection, cursor)
@@ -101,11 +106,11 @@ def fetch_rows(
         raise
     rows = wrapped.fetchall()
     cursor.pgresult.clear()  # The cursor would keep a copy of the jobs' arguments.
-    _discard_outdated_plans(session, started)
+    _record_plan_use(session, started)
     return rows
 
 
-def _discard_outdated_plans(session: _Session, started: float) -> None:
+def _record_plan_use(session: _Session, started: float) -> None:
     seconds = clock.now() - started
     session.plan_use_seconds += seconds
     if (
@@ -115,10 +120,4 @@ def _discard_outdated_plans(session: _Session, started: float) -> None:
         session.ignores_slow_statements_until = (
             started + _DISCARD_PLANS_INTERVAL_SECONDS
         )
-    elif session.plan_use_seconds < _MAX_PLAN_USE_SECONDS:
-        return
-    session.plan_use_seconds = 0.0
-    # The statement has succeeded, so its rows must be returned. If the connection breaks
-    # here, the next statement reports it.
-    with contextlib.suppress(Exception):
-        session.driver.execute("DISCARD PLANS")
+        session.plan_use_seconds = _MAX_PLAN_USE_SECONDS

@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django_leasequeue import Concurrency, Rate, db
 from django_leasequeue.concurrency import slots, waiting_lines
 from django_leasequeue.db.queries import limits
-from django_leasequeue.db.vendors import base
+from django_leasequeue.db.vendors import base, prepared
 from django_leasequeue.models import Job, Slots, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
@@ -115,6 +115,28 @@ def test_worker_reuses_plans_for_jobs_with_limits(options):
         reused = thread.result()
     for part in ("UPDATE leasequeue_slots", "claims = claims + 1", "woken"):
         assert part in reused
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
+@pytest.mark.django_db(transaction=True)
+def test_failure_to_discard_plans_does_not_roll_claim_back_unnoticed(monkeypatch):
+    """The COMMIT of an aborted transaction raises no error."""
+    dispatch(["a"])
+    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", 0)
+
+    def fail_after_start(driver, sql):
+        if Job.objects.running().exists():
+            driver.cursor().execute("SELECT 1 / 0")
+
+    def work():
+        with (
+            StatementTimeout("default"),
+            mock.patch("psycopg.Connection.execute", fail_after_start),
+        ):
+            return ids(claim())
+
+    with in_thread(work) as thread:
+        assert thread.result() == ids(Job.objects.running())
 
 
 def test_claim_saves_more_keys_than_a_prepared_statement_takes():
