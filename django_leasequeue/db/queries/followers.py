@@ -86,6 +86,14 @@ class FollowerStatements:
             "follower.id", "OR link.predecessor_id = ANY(ARRAY(SELECT id FROM ended))"
         )
         links = self._index_range_sql(_BY_PREDECESSOR, "ended.id")
+        # For an array of ids, PostgreSQL would scan a table of a few thousand waits. A
+        # limit that it can't see makes it expect one row, and use the primary key.
+        waits = f"""
+            SELECT job_id FROM unblocked CROSS JOIN LATERAL (
+                SELECT job_id FROM {_WAIT_TABLE} WHERE job_id = unblocked.id
+                FOR UPDATE SKIP LOCKED) locked
+            LIMIT (SELECT {MAX_FOLLOWERS})
+        """
         return f"""
             WITH ended(id, group_follower) AS ({succeed_sql}),
             followers AS (
@@ -102,10 +110,7 @@ class FollowerStatements:
                     FOR UPDATE SKIP LOCKED))
                 RETURNING id
             ), deleted AS (
-                DELETE FROM {_WAIT_TABLE} WHERE job_id = ANY(ARRAY(
-                    SELECT job_id FROM {_WAIT_TABLE}
-                    WHERE job_id = ANY(ARRAY(SELECT id FROM unblocked))
-                    FOR UPDATE SKIP LOCKED))
+                DELETE FROM {_WAIT_TABLE} WHERE job_id IN ({waits})
             )
             SELECT id::bigint, COALESCE(group_follower::bigint, (
                 SELECT 0 FROM followers

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from django.db import NotSupportedError, connection, connections, transaction
 
-from django_leasequeue import db
+from django_leasequeue import chain, db
 from django_leasequeue.db.vendors import prepared
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -84,6 +84,18 @@ def test_plans_for_claiming_and_settling_are_reused(limits):
     results = Job.objects.filter(status=Status.SUCCEEDED).values_list("pk", "result")
     assert len(results) == 10 * sum(limits)
     assert all(result == f"%s ü {pk}" for pk, result in results)
+
+
+def test_link_of_a_chain_does_not_scan_the_other_links_waits():
+    Job.objects.dispatch_many(chain(*(add.spec(1, 2) for _ in range(700))))
+    scans = "SELECT PG_STAT_GET_XACT_NUMSCANS('leasequeue_groupwait'::regclass)"
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("ANALYZE leasequeue_job, leasequeue_groupwait")
+        [job] = claim(1)
+        before = cursor.execute(scans).fetchone()
+        Job.objects.settle([(job, Succeeded(None))])
+        assert cursor.execute(scans).fetchone() == before
+    assert claim(1)
 
 
 def test_claim_locks_no_more_jobs_than_its_limit():
