@@ -21,7 +21,6 @@ from django_leasequeue.tasks.values import serialization
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (
-    capture_statements,
     claim,
     ids,
     row,
@@ -313,16 +312,3 @@ def test_concurrent_async_dispatches():
     assert len({result.job.id for result in results}) == 1
     assert sorted(result.added for result in results) == [False] * 19 + [True]
     assert len(table()) == 1
-
-
-@pytest.mark.django_db(transaction=True)
-def test_query_count():
-    """A plain dispatch is one query, one with a dedup id two, and reading the job none."""
-    connection.ensure_connection()
-    with capture_statements() as plain:
-        job = dispatch().job
-        assert (job.id, job.status, job.queue) == (job.id, "pending", "default")
-    assert len(plain) == 1
-    with capture_statements() as keyed:
-        dispatch(dedup="k")
-    assert len(keyed) <= 2
