@@ -36,6 +36,9 @@ _DISCARD_PLANS_INTERVAL_SECONDS = 30.0
 # Plans are also discarded once their statements have taken this long in total. That
 # limits the cost of an outdated plan that isn't slow enough to be noticed.
 _MAX_PLAN_USE_SECONDS = 0.5
+# If a statement's plan was once much costlier than its first ones, PostgreSQL may plan
+# each execution from then on. Only preparing the statement again ends that.
+_DISCARDS_PER_PREPARE = 10
 
 
 @dataclass(slots=True)
@@ -47,6 +50,7 @@ class _Session:
     # and a cursor keeps its type adapters only while its statement stays the same.
     get_cursor: Callable[[str], Any]
     plan_use_seconds: float = 0.0
+    discard_count: int = 0
     ignores_slow_statements_until: float = 0.0
 
 
@@ -92,8 +96,16 @@ def fetch_rows(
         # An error here aborts the transaction, so it must be raised. Discard the plans
         # before the statement, whose rows the error would otherwise lose.
         session.plan_use_seconds = 0.0
+        session.discard_count += 1
+        discard = "DISCARD PLANS"
+        if (
+            session.discard_count >= _DISCARDS_PER_PREPARE
+            and connection.get_autocommit()
+        ):
+            # psycopg drops its prepared statements after any rollback.
+            discard, session.discard_count = "BEGIN; ROLLBACK", 0
         with connection.wrap_database_errors:
-            session.driver.execute("DISCARD PLANS")
+            session.driver.execute(discard)
     started = clock.now()
     cursor = session.get_cursor(sql)
     wrapped = wrap_cursor(connection, cursor)

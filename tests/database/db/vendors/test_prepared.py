@@ -106,6 +106,27 @@ def test_claim_locks_no_more_jobs_than_its_limit():
             assert len(thread.result()) == 6
 
 
+@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+def test_busy_connection_prepares_again_outside_transactions(monkeypatch, block):
+    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", 0)
+    JobFactory.create_batch(20)
+
+    def work():
+        names = set()
+        with StatementTimeout("default"), block(), connection.cursor() as cursor:
+            for _ in range(20):
+                claim(1, expired=False)
+                cursor.execute(
+                    "SELECT name FROM pg_prepared_statements WHERE statement LIKE 'UPDATE%'"
+                )
+                names.update(cursor.fetchall())
+        return names
+
+    with in_thread(work) as thread:
+        assert (len(thread.result()) > 1) == (block is nullcontext)
+    assert Job.objects.running().count() == 20
+
+
 @pytest.mark.parametrize("zero", ["_SLOW_STATEMENT_SECONDS", "_MAX_PLAN_USE_SECONDS"])
 def test_slow_plan_from_small_table_is_discarded(monkeypatch, zero):
     """Otherwise the query would keep scanning the whole table until the next ANALYZE."""
