@@ -417,8 +417,8 @@ class PipeReceiver:
             yield from self.read()
 
 
-# Seconds to wait when the pipe is full. That only happens if the supervisor isn't
-# reading, in which case it isn't renewing leases either.
+# Seconds to wait when the pipe is full. Short jobs can fill it between two reads, and a
+# buffered message would stay unsent until the next one.
 _SEND_TIMEOUT_SECONDS = 1.0
 # A stack is sent by a thread of its own, which can afford to wait longer.
 _STACK_SEND_TIMEOUT_SECONDS = 30.0
@@ -449,9 +449,8 @@ class PipeToSupervisor:
 
     def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         for term, ids in group_by_lease_terms(jobs).items():
-            self._sender.send(
-                {"do": "claimed", "token": token.hex, "term": term, "ids": ids}
-            )
+            message = {"do": "claimed", "token": token.hex, "term": term, "ids": ids}
+            self._sender.send(message, _SEND_TIMEOUT_SECONDS)
         if not jobs:
             self._sender.send({"do": "unused", "token": token.hex})
 
@@ -499,16 +498,14 @@ class PipeToSupervisor:
         self._sender.send({**message, "stack": stack, "log": log})
 
     def report_timed_task_ended(self, job: ClaimedJob) -> None:
-        self._sender.send(
-            {"do": "ended", "token": job.token.hex, "id": job.id, "at": clock.now()}
-        )
+        message = {"do": "ended", "token": job.token.hex, "id": job.id}
+        self._sender.send({**message, "at": clock.now()}, _SEND_TIMEOUT_SECONDS)
 
     def report_jobs_finished(
         self, token: UUID, ids: list[int], outcome_label: str
     ) -> None:
-        self._sender.send(
-            {"do": "finished", "token": token.hex, "ids": ids, "word": outcome_label}
-        )
+        message = {"do": "finished", "token": token.hex, "ids": ids}
+        self._sender.send({**message, "word": outcome_label}, _SEND_TIMEOUT_SECONDS)
 
     def report_usage(self, usage: ThreadUsage) -> None:
         self._sender.send({"do": "usage", "counts": usage})

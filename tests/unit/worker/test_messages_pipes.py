@@ -3,6 +3,8 @@
 import itertools
 import os
 from queue import SimpleQueue
+from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 
@@ -113,6 +115,27 @@ def test_waiting_on_a_full_pipe_is_not_a_stall_and_blocks_no_one(pipe_ends):
         seen = []
         eventually(lambda: seen.extend(receiver.read()) or len(seen) == 2)
         assert waiting.result() is True
+
+
+@pytest.mark.parametrize("kind", ["claimed", "ended", "finished"])
+def test_report_of_a_job_is_not_left_behind_a_full_pipe(pipe_ends, monkeypatch, kind):
+    """The supervisor would let the lease expire, or kill the child at the job's timeout."""
+    sender, receiver = pipe_ends
+    link = messages.PipeToSupervisor(sender, None, drain=False)
+    job = SimpleNamespace(id=1, token=uuid4(), lease=9, safety_buffer=1, renewed_at=0)
+    while sender.send({"do": "usage"}):
+        pass
+    reader = SimpleNamespace(select=lambda *_: receiver.read())
+    monkeypatch.setattr(messages, "select", reader)
+    monkeypatch.setattr(messages, "_SEND_TIMEOUT_SECONDS", DEADLINE)
+    if kind == "claimed":
+        link.report_claimed_jobs(job.token, [job])
+    elif kind == "ended":
+        link.report_timed_task_ended(job)
+    else:
+        link.report_jobs_finished(job.token, [job.id], "succeeded")
+    sender.close()
+    assert list(receiver)[-1]["do"] == kind
 
 
 def test_the_backlog_is_bounded_and_drops_the_oldest(pipe_ends, monkeypatch):
