@@ -122,9 +122,7 @@ class WorkerLoop:
         # The loop's thread holds this lock, except while it sleeps between two turns.
         self._turn_lock = threading.Lock()
         self._turn_lock.acquire()
-        self._last_turn, self._has_claim_failed = _Turn(Found.CHANGE), False
-        # The event and the `clock.now()` time that end the loop's current sleep.
-        self._sleep_ends = Until.NOTHING, 0.0
+        self._last_turn, self._sleep_ends_at = _Turn(Found.CHANGE), 0.0
         self.thread_pool = self._executor.thread_pool
         usage = UsageReporter(self._executor.measure_usage, link.report_usage)
         # Report before the process is ready, so that its first heartbeat has the numbers.
@@ -253,27 +251,29 @@ class WorkerLoop:
     def _take_turn_in_job_thread(self) -> None:
         """Take a turn for the sleeping loop, or else wake the loop to take it."""
         # Claims that keep failing count as a stall, which must be that of one thread.
-        if self._has_claim_failed or not self._turn_lock.acquire(blocking=False):
+        has_failed = self._last_turn.found is Found.ERROR
+        if has_failed or not self._turn_lock.acquire(blocking=False):
             self._wakeup.wake()
             return
         try:
+            previous = self._last_turn
             self._retire_after_max_jobs()
             if self._is_claiming:
                 self._take_turn()
             if self._last_turn.found is Found.LAST_JOBS:
                 self._last_turn = self._last_turn._replace(found=Found.NEXT_JOBS)
-            if not (self._is_claiming and self._can_keep_sleeping(self._last_turn)):
+            if not (self._is_claiming and self._can_keep_sleeping(previous)):
                 self._wakeup.reschedule()
         finally:
             self._turn_lock.release()
 
-    def _can_keep_sleeping(self, turn: _Turn) -> bool:
-        """Return whether the loop's current sleep suits a turn that a job's thread took."""
-        if turn.claim is None or turn.is_batch_done:
+    def _can_keep_sleeping(self, previous: _Turn) -> bool:
+        """Return whether the loop's sleep after the previous turn suits the last one too."""
+        turn = self._last_turn
+        if turn.found is not previous.found or turn.claim is None or turn.is_batch_done:
             return False
-        wait, (until, ends_at) = self._choose_wait(turn), self._sleep_ends
-        oversleep = ends_at - clock.now() - wait.seconds
-        return wait.until is until and oversleep <= _MAX_OVERSLEEP_SECONDS
+        next_turn_at = clock.now() + self._choose_wait(turn).seconds
+        return self._sleep_ends_at <= next_turn_at + _MAX_OVERSLEEP_SECONDS
 
     def _do_due_chores(self) -> None:
         self._executor.queue_callbacks_for_killed_runs()
@@ -299,7 +299,6 @@ class WorkerLoop:
         was_busy = len(self._held_runs) > 0 or self._has_background_work()
         limit, sent_at = 1 if solo else limit, clock.now()
         claim = self._claimer.claim(limit, solo, executor.free_capacity)
-        self._has_claim_failed = claim is None
         if claim is None:
             return _Turn(Found.ERROR, self._claimer.retry_delay)
         self._share_sweeper.record_claim(claim)
@@ -363,23 +362,30 @@ class WorkerLoop:
             turn, is_done = self._last_turn, self._last_turn.is_batch_done
             if is_done and self._executor.wait_until(is_done, turn.batch_seconds):
                 return
-            wait = self._choose_wait(turn)
-            self._sleep_ends = wait.until, clock.now() + wait.seconds
-            self._wakeup.was_rescheduled = False
-            self._turn_lock.release()
-            try:
-                is_needed = self._sleep(wait)
-                if self._executor.is_queue_empty:
-                    self._executor.stand_in.wait(_MAX_STAND_IN_WAIT_SECONDS)
-            finally:
-                # If there is a stall, it is in the thread that is taking a turn.
-                with StallDetectionPause():
-                    self._turn_lock.acquire()
-            # A job's thread may have just polled. Another poll follows soon in any case.
+            if turn.found in (Found.NO_ROOM, Found.ERROR):
+                self._idle_sleep.record_unavailable()
+            is_needed = self._sleep_without_turn_lock(self._choose_wait(turn))
+            if self._wakeup.was_rescheduled:
+                continue
+            # After a new NEXT_JOBS, the next poll is so near that neither a dispatch nor
+            # the end of the sleep is a reason for another.
             latest = self._last_turn
-            has_polled = latest is not turn and latest.found is Found.NEXT_JOBS
-            if not self._wakeup.was_rescheduled and (is_needed or not has_polled):
+            if is_needed or latest is turn or latest.found is not Found.NEXT_JOBS:
                 return
+
+    def _sleep_without_turn_lock(self, wait: Wait) -> bool:
+        """Call _sleep(), and let the jobs' threads take turns meanwhile."""
+        self._sleep_ends_at = clock.now() + wait.seconds
+        self._wakeup.was_rescheduled = False
+        self._turn_lock.release()
+        try:
+            return self._sleep(wait)
+        finally:
+            if self._executor.is_queue_empty:
+                self._executor.stand_in.wait(_MAX_STAND_IN_WAIT_SECONDS)
+            # If there is a stall, it is in the thread that is taking a turn.
+            with StallDetectionPause():
+                self._turn_lock.acquire()
 
     def _choose_wait(self, turn: _Turn) -> Wait:
         return waiting.choose_wait(
@@ -395,11 +401,9 @@ class WorkerLoop:
         """Sleep, and return whether the loop was woken from a sleep that ignores new jobs."""
         seconds, until = wait
         if until is Until.WOKEN:
-            self._idle_sleep.record_unavailable()
+            return self._wakeup.sleep(seconds)
         if until is Until.NEW_JOB:
             self._idle_sleep.sleep(seconds)
-        elif until is not Until.NOTHING:
-            return self._wakeup.sleep(seconds)
         elif seconds:
             time.sleep(seconds)
         return False

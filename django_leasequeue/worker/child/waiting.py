@@ -28,9 +28,7 @@ class Found(Enum):
     NOTHING_DUE = auto()
     NOTHING_FREE = auto()  # Jobs are due, but another worker may be claiming them.
     LAST_JOBS = auto()  # No due job is left.
-    NEXT_JOBS = (
-        auto()
-    )  # Like LAST_JOBS, but claimed by a thread that has just run a job.
+    NEXT_JOBS = auto()  # Like LAST_JOBS, but claimed by a job's thread.
     SOME_JOBS = auto()  # Fewer jobs than requested, although more may be due.
     ENOUGH_JOBS = auto()
 
@@ -40,7 +38,6 @@ class Until(Enum):
 
     NOTHING = auto()
     WOKEN = auto()  # For example by a free thread, or by a request to stop.
-    NEEDED = auto()  # Like WOKEN, but without handing over to other processes.
     NEW_JOB = auto()  # Like WOKEN, and also by a dispatch.
     THREADS_FREE = auto()  # As many threads are free as before the claim.
     OUTCOMES_STORED = auto()  # As few jobs are held as before the claim.
@@ -88,6 +85,7 @@ def choose_batch_wait(
     if claim.needs_free_threads and has_row_locks:
         return Wait(seconds, Until.THREADS_FREE)
     if claim.needs_free_threads or (
+        # The thread of a single job claims the next one itself.
         claim.has_jobs_waiting_for_slots
         and found is Found.LAST_JOBS
         and len(claim.jobs) > 1
@@ -123,7 +121,7 @@ def choose_wait(
         case Found.NEXT_JOBS:
             # In a chain or under one key, each outcome makes the next job due. That
             # mustn't wake the loop, as long as the job's thread polls this often.
-            return Wait(_POLL_AFTER_STAND_IN_SECONDS, Until.NEEDED)
+            return Wait(_POLL_AFTER_STAND_IN_SECONDS, Until.WOKEN)
         # If all claimed jobs can start now, yield the GIL to their threads.
         case Found.SOME_JOBS if free_capacity >= 0:
             return Wait(_LONG_GIL_YIELD_SECONDS)
