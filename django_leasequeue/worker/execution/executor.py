@@ -338,7 +338,9 @@ class Executor:
             run.context.lose("the worker stopped")
             if (success := run.context.committed) is not None:
                 self._runs_in_commit_hooks_count += 1
-                self._end_settled_run(run, success, SettleResult(SettleStatus.WRITTEN))
+                written = SettleResult(SettleStatus.WRITTEN)
+                label = callbacks.record_run_end(run, success, written)
+                self._on_outcomes_stored([(run, label)])
             elif release:
                 why = None if run.started_at is None else reason
                 self._outcome_writer.queue_outcome(run, Released(why=why))
@@ -404,7 +406,11 @@ class Executor:
                     # A crash in the hook must count, even if the task wasn't called.
                     self._report_start_to_supervisor(run)
                 outcome = outcome_writes.store_with_writes(run, outcome, self._database)
-            run.task_outcome = outcome
+            if (settled := run.context.settle_result) is None:
+                run.task_outcome = outcome
+            elif self._held_runs.mark_outcome_decided(run):
+                # Log the outcome here, with the job's context variables and tracing span.
+                run.outcome_label = callbacks.record_run_end(run, outcome, settled)
         except BaseException as error:
             self._submit_outcome(run, _handle_internal_error(run, error))
         finally:
@@ -422,11 +428,10 @@ class Executor:
 
     def _end_sync_run(self, run: Run, should_write: bool = False) -> None:
         """Pass on the task's outcome, if any, and count its thread as free."""
-        if (outcome := run.task_outcome) is not None:
-            if (settled := run.context.settle_result) is None:
-                self._submit_outcome(run, outcome, should_write)
-            elif self._held_runs.mark_outcome_decided(run):
-                self._end_settled_run(run, outcome, settled)
+        if run.task_outcome is not None:
+            self._submit_outcome(run, run.task_outcome, should_write)
+        elif run.outcome_label is not None:
+            self._on_outcomes_stored([(run, run.outcome_label)])
         self._thread_pool.mark_thread_free()
         self._on_capacity_freed()
 
@@ -482,13 +487,6 @@ class Executor:
         ):
             self._has_woken_loop = True
             self._wake_worker_loop()
-
-    def _end_settled_run(
-        self, run: Run, outcome: Outcome, result: SettleResult
-    ) -> None:
-        """End a run that has stored its own outcome, or has found its lease lost."""
-        label = callbacks.record_run_end(run, outcome, result)
-        self._on_outcomes_stored([(run, label)])
 
     async def _run_async_job_with_stall_watch(self, run: Run) -> None:
         watched = ThreadWatch([run], asyncio.current_task()).start()

@@ -12,7 +12,6 @@ text, the outcome is stored without it.
 
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 
@@ -28,8 +27,10 @@ from django_leasequeue.worker.connections.statement_timeout import StatementTime
 from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.liveness import StallDetectionPause, ThreadWatch
 from django_leasequeue.worker.reporting.log import (
+    log_job_message,
     log_outcome_stored_without_details,
     log_rejected_outcome,
+    logger,
 )
 from django_leasequeue.worker.run import callbacks
 from django_leasequeue.worker.threads import create_essential_thread
@@ -121,9 +122,13 @@ class OutcomeWriter:
     def write_or_queue_outcome(self, run: Run, outcome: Outcome) -> None:
         """Try once to store an outcome in the calling thread, and queue it if that fails."""
         result = None
-        # The writer's thread reports the error, if its own attempt fails too.
-        with suppress(Exception), self._caller_statement_timeout:
-            [result] = self._job_queryset.settle([(run.job, outcome)])
+        try:
+            with self._caller_statement_timeout:
+                [result] = self._job_queryset.settle([(run.job, outcome)])
+        except Exception as error:
+            # The writer's thread gives the details, if its own attempt fails too.
+            text = ": failed to store the outcome (%s), will retry."
+            log_job_message(logger.info, run.job, text, type(error).__name__)
         if result is None or result.write_status is SettleStatus.BUSY:
             self.queue_outcome(run, outcome)
         else:

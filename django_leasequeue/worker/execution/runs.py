@@ -38,8 +38,9 @@ class Run:
     # The run's index in the shared memory table of started jobs, reserved until its
     # outcome is stored.
     job_table_index: int | None = None
-    # The outcome with which a sync task has ended.
+    # Once a sync task has ended: its outcome, or only the label if the run has stored it.
     task_outcome: Outcome | None = None
+    outcome_label: str | None = None
     # Whether the outcome is decided, because the task ended or the job was released.
     is_outcome_decided: bool = False
     # Whether outcome_writes.py has sent a COMMIT, whose reply may have been lost.

@@ -7,6 +7,7 @@ claims. One thread does so at a time. The others' outcomes go to the writer, in 
 
 import threading
 from collections.abc import Callable
+from contextvars import copy_context
 
 from django.db import connections
 
@@ -44,7 +45,9 @@ class StandIn:
         own, connections[self._database] = connections[self._database], self._connection
         try:
             with set_shared_database(self._database):
-                self._act(run)
+                # Later jobs would share any context variable that a driver or an execute
+                # wrapper sets here, such as the decimal module's.
+                copy_context().run(self._act, run)
         finally:
             connections[self._database] = own
             self._is_vacant.set()

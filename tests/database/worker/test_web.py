@@ -313,12 +313,15 @@ def test_goes_on_after_a_timeout_and_sys_exit():
         }
 
 
-def test_failed_thread_releases_the_jobs_instead_of_exiting(settings):
+@pytest.mark.parametrize("is_settler", [False, True])
+def test_failed_thread_releases_the_jobs_instead_of_exiting(
+    settings, monkeypatch, is_settler
+):
     settings.LEASEQUEUE = {"SHUTDOWN_TIMEOUT": 0}
     tasks.add.dispatch(1, 2)
-    with mock.patch.object(
-        OutcomeWriter, "write_or_queue_outcome", side_effect=MemoryError
-    ):
+    monkeypatch.setattr(OutcomeWriter, "is_idle", not is_settler)
+    method = "_write_batch" if is_settler else "write_or_queue_outcome"
+    with mock.patch.object(OutcomeWriter, method, side_effect=MemoryError):
         assert call_view()["status"] == "error"
     assert call_view() == {"status": "drained", "succeeded": 1}
 

@@ -1,6 +1,9 @@
 """Tests for when the worker loop polls and checks followers, with its timers turned off."""
 
+import decimal
+import logging
 import threading
+from contextvars import ContextVar
 from functools import partial
 
 import pytest
@@ -151,6 +154,42 @@ def test_loop_waits_for_a_retry_that_a_job_thread_has_stored(is_loop_asleep):
         job = task.dispatch().job
         run_worker(2, "--threads=1")
     assert row(job)["status"] == "succeeded"
+
+
+def test_jobs_share_no_context_that_a_claim_has_created(monkeypatch, is_loop_asleep):
+    precisions, claim = [], JobQuerySet.claim
+
+    def read_a_decimal(*args, **kwargs):
+        decimal.getcontext()
+        return claim(*args, **kwargs)
+
+    def work():
+        precisions.append(decimal.getcontext().prec)
+        decimal.getcontext().prec = 2
+        eventually(lambda: len(precisions) == 3 or is_loop_asleep())
+
+    monkeypatch.setattr(JobQuerySet, "claim", read_a_decimal)
+    with temporary_task(work, name="tests.work") as task:
+        dispatch(*[task.spec()] * 3)
+        run_worker(3, "--threads=1")
+    assert precisions == [decimal.DefaultContext.prec] * 3
+
+
+def test_atomic_outcome_is_logged_in_the_context_of_its_job(caplog, monkeypatch):
+    tenant, tenants = ContextVar("tenant", default=None), {}
+
+    def work():
+        tenant.set("a")
+
+    def emit(record):
+        tenants[getattr(record, "outcome", None)] = tenant.get()
+
+    caplog.set_level(logging.INFO, "django_leasequeue.worker")
+    monkeypatch.setattr(caplog.handler, "emit", emit)
+    with temporary_task(work, name="tests.work", atomic=True) as task:
+        task.dispatch()
+        run_worker(1)
+    assert tenants["succeeded"] == "a"
 
 
 @pytest.mark.parametrize("kind", [Chore, partial(BackgroundChore, thread="test-chore")])

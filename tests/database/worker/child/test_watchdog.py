@@ -125,6 +125,7 @@ async def query():
         ),
         (query, False, JobConnections, "__exit__", "leasequeue-async-db_0"),
         (plain, False, type(Job.objects.none()), "settle", "leasequeue-1"),
+        (coroutine, False, type(Job.objects.none()), "settle", "leasequeue-settler"),
     ],
 )
 def test_hang_in_the_workers_code_is_a_stall(
