@@ -11,7 +11,6 @@ from django.db.backends.utils import CursorWrapper
 from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.connections import session_reset
 from django_leasequeue.worker.wakeups.idle import IdleSleep
-from tests.support.helpers import eventually
 
 _WRITE = re.compile(r"\b(INSERT|DELETE|(?<!FOR )UPDATE)\b")
 
@@ -50,12 +49,6 @@ class StatementLog:
 
     def run_worker(self, count):
         """Run `count` jobs in a real worker, strictly one after another."""
-
-        def wait_for_outcomes(worker_loop):
-            # A claim that overtook an outcome would push that outcome into the next lap.
-            eventually(lambda: not worker_loop._held_runs)
-
-        self._before(loop.WorkerLoop, "_claim_jobs", wait_for_outcomes)
         # The queries that wait for new jobs depend on timing.
         self._monkeypatch.setattr(
             loop, "create_idle_sleep", lambda options, wakeup, *_: IdleSleep(wakeup)
