@@ -173,3 +173,14 @@ def test_hard_limit_requeues_a_task_that_is_not_acknowledged_then(
 
     result = export.delay()
     assert (run_all(), result.get()) == (["snoozed", "succeeded"], True)
+
+
+@pytest.mark.parametrize("value", [1, "invalid"])
+def test_task_cannot_change_the_limits_of_its_run(celery_task, work_for, value):
+    @celery_task(bind=True, soft_time_limit=600)
+    def export(self):
+        self.time_limit = value
+        work_for(600)
+
+    result = export.delay()
+    assert (run_all(), type(result.result)) == (["failed"], SoftTimeLimitExceeded)

@@ -15,7 +15,6 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.contrib.celery import control
-from django_leasequeue.contrib.celery.conf import get_time_limits
 from django_leasequeue.contrib.celery.run.runs import Run
 
 logger = logging.getLogger("django_leasequeue.celery")
@@ -36,22 +35,21 @@ class _WatchedRun:
     run: Run
     request: Request
     started_at: float
-    has_passed_soft_limit: bool = False
-    has_passed_hard_limit: bool = False
+    # Each limit is set to None once it has been enforced.
+    soft_limit: float | None
+    hard_limit: float | None
     has_seen_cancel_request: bool = False
 
     def check(self) -> None:
         """Interrupt the task if that is due."""
         context, seconds = self.run.context, clock.now() - self.started_at
-        # Celery's settings are slow to read, and a short task ends before its first check.
-        hard, soft = get_time_limits(self.request.task, self.request.time_limits)
-        if hard and seconds >= hard and not self.has_passed_hard_limit:
-            self.has_passed_soft_limit = self.has_passed_hard_limit = True
+        if self.hard_limit and seconds >= self.hard_limit:
+            self.soft_limit = self.hard_limit = None
             context.interrupt(HardLimitReached)
-        elif soft and seconds >= soft and not self.has_passed_soft_limit:
-            self.has_passed_soft_limit = True
+        elif self.soft_limit and seconds >= self.soft_limit:
+            limit, self.soft_limit = self.soft_limit, None
             if context.interrupt(SoftTimeLimitExceeded):
-                self.request.on_timeout(True, soft)
+                self.request.on_timeout(True, limit)
         if context.cancel_requested and not self.has_seen_cancel_request:
             try:
                 revocation = control.get_revocation(self.run.message)
@@ -93,10 +91,12 @@ def _get_watcher(pid: int) -> _Watcher:
 
 
 @contextmanager
-def enforce(run: Run, request: Request) -> Iterator[None]:
+def enforce(
+    run: Run, request: Request, soft_limit: float | None, hard_limit: float | None
+) -> Iterator[None]:
     """Raise SoftTimeLimitExceeded, HardLimitReached or Terminated in the block when due."""
     watcher = _get_watcher(os.getpid())
-    watched = _WatchedRun(run, request, clock.now())
+    watched = _WatchedRun(run, request, clock.now(), soft_limit, hard_limit)
     watcher.runs.add(watched)
     watcher.has_runs.set()
     try:

@@ -186,13 +186,13 @@ def _run_request(run: Run, task: Any) -> Any:
     signals.task_received.send(sender=None, request=request)
     request.on_accepted(os.getpid(), clock.now())
     tracer = _get_tracer(get_app(), task)
+    hard_limit, soft_limit = get_time_limits(task, request.time_limits)
     try:
-        with limits.enforce(run, request):
+        with limits.enforce(run, request, soft_limit, hard_limit):
             value, info, seconds, text = tracer(
                 request.id, request.args, request.kwargs, request.request_dict
             )
     except limits.HardLimitReached as interrupt:
-        hard_limit, _ = get_time_limits(task, request.time_limits)
         _end_at_hard_limit(run, request, hard_limit)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
