@@ -11,7 +11,7 @@ from django.db.models import QuerySet
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
 from django_leasequeue.db import routing
-from django_leasequeue.hooks import BeforeOutcome, job_inspectors
+from django_leasequeue.hooks import BeforeOutcome
 from django_leasequeue.jobs.dispatch import dispatch, immediate
 from django_leasequeue.logs import current_job
 from django_leasequeue.managers import Dispatch
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 __all__ = [
-    "add_job_inspector",
     "add_polling_task",
     "add_resume_warning",
     "add_runjobs_wrapper",
@@ -162,11 +161,6 @@ def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:
     if redaction := registry.get_redaction(registry.find(job.task), **values):
         values = redaction.redact_columns(values)
     return values["args"], values["kwargs"]
-
-
-def add_job_inspector(inspect: Callable[[Any], None]) -> None:
-    """Call `inspect(claimed)` before each task. It must not query, block or raise."""
-    job_inspectors.append(inspect)
 
 
 def add_polling_task(name: str) -> None:

@@ -15,8 +15,6 @@ Callback = Callable[["EndedRun"], Any] | str
 
 # The task options that specify callbacks. Workers call them after storing a run's outcome.
 CALLBACK_OPTIONS = ("on_success", "on_failure", "on_retry")
-#: The functions that extensions.add_job_inspector() has added.
-job_inspectors: list[Callable[[Any], None]] = []
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

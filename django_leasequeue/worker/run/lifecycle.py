@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any
 
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.hooks import job_inspectors
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Outcome, Succeeded
 from django_leasequeue.tasks import origins, registry
@@ -57,8 +56,6 @@ class RunLifecycle:
 
     def before_task(self) -> None:
         """Prepare the task's thread or coroutine, inside the middleware and any transaction."""
-        for inspect in job_inspectors:
-            inspect(self.job)
         origin = origins.format_job_origin(self.job.id)
         self._previous_origin = origins.set_dispatch_origin(origin)
         if self.task.is_async:

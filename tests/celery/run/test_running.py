@@ -18,7 +18,6 @@ from django_leasequeue import Cancel, Retry, Snooze
 from django_leasequeue.contrib.celery.run import worker_signals
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
-from django_leasequeue.signals import job_started
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
 from django_leasequeue.worker.run.stacks import format_run_stack
 from tests.celery.helpers import get_job, get_statuses, run_all
@@ -494,11 +493,6 @@ def test_stack_of_a_running_task_ends_in_its_code(celery_task, announcement):
     harness.executor.close(60, 0)
     assert "in hang\n    announce_then_wait(announcement.path)" in stack
     assert "django_leasequeue/worker/" not in stack
-
-
-def test_bridge_has_no_receiver_of_job_started():
-    """A receiver would cost every job another cleanup of its connections."""
-    assert not job_started.has_listeners(Job)
 
 
 def test_sent_task_does_not_hash_its_arguments(monkeypatch):

@@ -4,18 +4,20 @@ import json
 import logging
 from typing import Any
 
+from django.dispatch import receiver
+
 from django_leasequeue.contrib.celery.registration import has_counterpart
-from django_leasequeue.extensions import add_job_inspector
+from django_leasequeue.signals import job_started
 
 logger = logging.getLogger("django_leasequeue.celery")
 
 
-def report_abandoned_canvas(claimed: Any) -> None:
+@receiver(job_started)
+def report_abandoned_canvas(claimed: Any, **kwargs: Any) -> None:
     """Log an error if Celery tasks follow this job, but its task can't send them."""
     if has_counterpart(claimed.task) or "canvas" not in claimed.meta:
         return
-    meta = json.loads(claimed.meta)
-    message = meta.get("celery") if isinstance(meta, dict) else None
+    message = json.loads(claimed.meta).get("celery")
     if isinstance(message, dict) and "canvas" in message:
         logger.error(
             "Job %s belongs to a Celery canvas, but %s is no longer a Celery task, so the "
@@ -24,6 +26,3 @@ def report_abandoned_canvas(claimed: Any) -> None:
             claimed.id,
             claimed.task,
         )
-
-
-add_job_inspector(report_abandoned_canvas)
