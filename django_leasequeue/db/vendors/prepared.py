@@ -10,7 +10,8 @@ connections are never changed.
 
 A cached plan can become slow. PostgreSQL keeps a plan that it made for a small table
 until the table is analyzed, even if it has grown a thousandfold. So the cached plans
-are discarded after a slow statement, and regularly while the connection is busy.
+are discarded whenever their statements have taken a certain time in total. The slower
+a plan is, the sooner that happens.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,17 +29,9 @@ from django_leasequeue.private_api.postgresql import create_server_binding_curso
 
 # Number of executions after which a statement is prepared. Preparing costs an extra round trip.
 _PREPARE_THRESHOLD = 2
-# A statement that takes longer than this may be using an outdated plan.
-_SLOW_STATEMENT_SECONDS = 0.01
-# Minimum seconds between two DISCARD PLANS for that reason. A statement can also be slow
-# because of network latency or a large claim, and then discarding doesn't help.
-_DISCARD_PLANS_INTERVAL_SECONDS = 30.0
-# Plans are also discarded once their statements have taken this long in total. That
-# limits the cost of an outdated plan that isn't slow enough to be noticed.
+# How long statements may take in total before their plans are discarded. Planning them
+# again takes a few milliseconds.
 _MAX_PLAN_USE_SECONDS = 0.5
-# If a statement's plan was once much costlier than its first ones, PostgreSQL may plan
-# each execution from then on. Only preparing the statement again ends that.
-_DISCARDS_PER_PREPARE = 10
 
 
 @dataclass(slots=True)
@@ -50,8 +43,6 @@ class _Session:
     # and a cursor keeps its type adapters only while its statement stays the same.
     get_cursor: Callable[[str], Any]
     plan_use_seconds: float = 0.0
-    discard_count: int = 0
-    ignores_slow_statements_until: float = 0.0
 
 
 _sessions: WeakKeyDictionary[BaseDatabaseWrapper, _Session] = WeakKeyDictionary()
@@ -96,16 +87,8 @@ def fetch_rows(
         # An error here aborts the transaction, so it must be raised. Discard the plans
         # before the statement, whose rows the error would otherwise lose.
         session.plan_use_seconds = 0.0
-        session.discard_count += 1
-        discard = "DISCARD PLANS"
-        if (
-            session.discard_count >= _DISCARDS_PER_PREPARE
-            and connection.get_autocommit()
-        ):
-            # psycopg drops its prepared statements after any rollback.
-            discard, session.discard_count = "BEGIN; ROLLBACK", 0
         with connection.wrap_database_errors:
-            session.driver.execute(discard)
+            session.driver.execute("DISCARD PLANS")
     started = clock.now()
     cursor = session.get_cursor(sql)
     wrapped = wrap_cursor(connection, cursor)
@@ -116,20 +99,9 @@ def fetch_rows(
         # using prepared statements, so that the retry succeeds.
         del _sessions[connection]
         raise
+    finally:
+        # Also count a statement that timed out, or its retry would use the same plan.
+        session.plan_use_seconds += clock.now() - started
     rows = wrapped.fetchall()
     cursor.pgresult.clear()  # The cursor would keep a copy of the jobs' arguments.
-    _record_plan_use(session, started)
     return rows
-
-
-def _record_plan_use(session: _Session, started: float) -> None:
-    seconds = clock.now() - started
-    session.plan_use_seconds += seconds
-    if (
-        seconds > _SLOW_STATEMENT_SECONDS
-        and started >= session.ignores_slow_statements_until
-    ):
-        session.ignores_slow_statements_until = (
-            started + _DISCARD_PLANS_INTERVAL_SECONDS
-        )
-        session.plan_use_seconds = _MAX_PLAN_USE_SECONDS

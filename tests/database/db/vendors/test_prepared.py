@@ -1,11 +1,17 @@
 """On PostgreSQL, polls and claims are prepared, but only on a worker's own connection."""
 
-from contextlib import nullcontext
-from math import inf
+from contextlib import nullcontext, suppress
+from itertools import count
 from unittest import mock
 
 import pytest
-from django.db import NotSupportedError, connection, connections, transaction
+from django.db import (
+    NotSupportedError,
+    OperationalError,
+    connection,
+    connections,
+    transaction,
+)
 
 from django_leasequeue import chain, db
 from django_leasequeue.db.vendors import prepared
@@ -106,33 +112,9 @@ def test_claim_locks_no_more_jobs_than_its_limit():
             assert len(thread.result()) == 6
 
 
-@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
-def test_busy_connection_prepares_again_outside_transactions(monkeypatch, block):
-    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", 0)
-    JobFactory.create_batch(20)
-
-    def work():
-        names = set()
-        with StatementTimeout("default"), block(), connection.cursor() as cursor:
-            for _ in range(20):
-                claim(1, expired=False)
-                cursor.execute(
-                    "SELECT name FROM pg_prepared_statements WHERE statement LIKE 'UPDATE%'"
-                )
-                names.update(cursor.fetchall())
-        return names
-
-    with in_thread(work) as thread:
-        assert (len(thread.result()) > 1) == (block is nullcontext)
-    assert Job.objects.running().count() == 20
-
-
-@pytest.mark.parametrize("zero", ["_SLOW_STATEMENT_SECONDS", "_MAX_PLAN_USE_SECONDS"])
-def test_slow_plan_from_small_table_is_discarded(monkeypatch, zero):
+def test_slow_plan_from_small_table_is_discarded(monkeypatch):
     """Otherwise the query would keep scanning the whole table until the next ANALYZE."""
-    monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", inf)
-    monkeypatch.setattr(prepared, zero, 0)
-    monkeypatch.setattr(prepared, "_DISCARD_PLANS_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", 0)
     JobFactory()
 
     def poll():
@@ -175,19 +157,25 @@ def alter_queue_column():
     alter(100)
 
 
-def test_plans_are_not_discarded_repeatedly_on_slow_network(monkeypatch):
-    """A statement that is always slow isn't replanned on every execution."""
-    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", inf)
-    monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", 0)
+@pytest.mark.parametrize(
+    "sql",
+    ["SELECT 1", "DO 'BEGIN RAISE query_canceled; END'"],
+    ids=["succeeds", "times out"],
+)
+def test_plans_are_discarded_each_time_statements_add_up_to_limit(monkeypatch, sql):
+    monkeypatch.setattr(prepared, "_MAX_PLAN_USE_SECONDS", 3)
+    # Each statement takes one second.
+    monkeypatch.setattr(prepared, "clock", mock.Mock(now=count().__next__))
 
-    def poll():
+    def work():
         with StatementTimeout("default"):
-            for _ in range(5):
-                db.get_pending_lanes(Job.objects.using("default"))
+            for _ in range(9):
+                with suppress(OperationalError):
+                    prepared.fetch_rows(connections["default"], sql, None)
 
-    with mock.patch("psycopg.Connection.execute") as sent, in_thread(poll):
-        pass
-    sent.assert_called_once_with("DISCARD PLANS")
+    with mock.patch("psycopg.Connection.execute") as sent, in_thread(work) as thread:
+        thread.result()
+    assert sent.call_args_list == [mock.call("DISCARD PLANS")] * 2
 
 
 def test_poll_works_after_column_type_change(alter_queue_column):
