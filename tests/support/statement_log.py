@@ -8,6 +8,7 @@ from django.core.management import call_command
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
+from django_leasequeue.db.snapshots.slow_locks import SlowLockDetector
 from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.connections import session_reset
 from django_leasequeue.worker.wakeups.idle import IdleSleep
@@ -53,6 +54,8 @@ class StatementLog:
         self._monkeypatch.setattr(
             loop, "create_idle_sleep", lambda options, wakeup, *_: IdleSleep(wakeup)
         )
+        # On a busy machine, this would add a statement to every claim.
+        self._monkeypatch.setattr(SlowLockDetector, "should_read_first", False)
         options = "--in-process", "--threads=1", "--async-tasks=1", "--no-prefetch"
         call_command("runjobs", *options, stop_after=count, verbosity=0)
 
