@@ -58,7 +58,7 @@ class ThreadPool(QueueThreadPool[Run]):
             self.free_capacity += 1
 
     def _get_next_item(self) -> Run | None:
-        own = self._own_runs and self._own_runs.pop(threading.current_thread(), None)
+        own = self._own_runs.pop(threading.current_thread(), None)
         return own or super()._get_next_item()
 
     def _on_item_done(self, item: Run) -> None:
