@@ -36,10 +36,14 @@ class StandIn:
         # server it stays unopened, since the statements borrow a shared connection.
         self._connection = connections.create_connection(database)
         allow_thread_sharing(self._connection)
+        # Another backend may choose a tenant from the thread-local state that a task has left.
+        self._is_allowed = type(self._connection).__module__.startswith(
+            ("django.", "django_prometheus.")
+        )
 
     def try_to_end_run(self, run: Run) -> bool:
-        """End the run in this role. Return False if another thread has the role."""
-        if not self._lock.acquire(blocking=False):
+        """End the run in this role. Return False if the role is taken or not allowed."""
+        if not (self._is_allowed and self._lock.acquire(blocking=False)):
             return False
         self._is_vacant.clear()
         own, connections[self._database] = connections[self._database], self._connection

@@ -5,7 +5,7 @@ import threading
 import uuid
 
 import pytest
-from django.db import connection
+from django.db import connection, connections
 
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
@@ -266,6 +266,33 @@ def test_fast_jobs_are_prefetched_and_slow_jobs_are_not(
     announcement.release()
     assert working.wait_for_outcome(job) == "succeeded"
     eventually(lambda: working.executor.get_max_jobs_to_claim() > 100)
+
+
+def test_tenant_that_a_task_leaves_does_not_reach_the_workers_connections(monkeypatch):
+    local, tenants = threading.local(), []
+
+    class TenantBackend(type(connections["default"])):
+        def get_connection_params(self):
+            tenants.append(getattr(local, "tenant", None))
+            return super().get_connection_params()
+
+    def create_connection(alias):
+        if alias != "default":
+            return create_other_connection(alias)
+        return TenantBackend(connections.settings[alias], alias)
+
+    def choose_tenant():
+        local.tenant = "shop"
+
+    create_other_connection = connections.create_connection
+    monkeypatch.setattr(connections, "create_connection", create_connection)
+    working = ExecutorHarness()
+    with temporary_task(choose_tenant, name="tests.choose_tenant") as task:
+        job = task.dispatch().job
+        working.start_all()
+        assert working.wait_for_outcome(job) == "succeeded"
+    working.executor.close(60, 0)
+    assert set(tenants) == {None}
 
 
 def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
