@@ -102,7 +102,7 @@ class OutcomeWriter:
         self._pending_outcomes: list[PendingOutcome] = []
         # How many outcomes the next batch waits for, and until which `clock.now()` time.
         self._expected_batch = 0, 0.0
-        self._is_waiting = True
+        self._unstored_runs: set[Run] = set()
         self._shutdown_flush_deadline = float("inf")
         self._stall_watch: ThreadWatch
         self.thread = create_essential_thread(
@@ -112,12 +112,13 @@ class OutcomeWriter:
 
     def queue_outcome(self, run: Run, outcome: Outcome) -> None:
         """Queue an outcome to be stored, without blocking."""
+        self._unstored_runs.add(run)
         self._outcome_queue.put(PendingOutcome(run, outcome))
 
     @property
     def is_idle(self) -> bool:
-        """Whether no batch is being written or collected, which a new outcome should join."""
-        return self._is_waiting and self._expected_batch[1] < clock.now()
+        """Whether no outcome is queued or expected, which a new one would overtake."""
+        return not self._unstored_runs and self._expected_batch[1] < clock.now()
 
     def write_or_queue_outcome(self, run: Run, outcome: Outcome) -> None:
         """Try once to store an outcome in the calling thread, and queue it if that fails."""
@@ -193,10 +194,8 @@ class OutcomeWriter:
             )
             timeout = max(min(first, self._shutdown_flush_deadline) - clock.now(), 0)
         try:
-            self._is_waiting = timeout is None
             with StallDetectionPause():
                 entry = self._outcome_queue.get(timeout=timeout)
-            self._is_waiting = False
             (count, deadline), self._expected_batch = self._expected_batch, (0, 0.0)
             while entry is not None:
                 self._pending_outcomes.append(entry)
@@ -255,6 +254,7 @@ class OutcomeWriter:
                 done.append((entry.run, label))
         if done:
             self._on_outcomes_stored(done)
+            self._unstored_runs.difference_update(run for run, _ in done)
 
     def _handle_write_error(
         self, entries: list[PendingOutcome], error: Exception

@@ -19,6 +19,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import options
 from django_leasequeue.worker.child import claimer
 from django_leasequeue.worker.execution import executor
+from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.stopping import StopLevel
 from tests import tasks
@@ -293,6 +294,18 @@ def test_tenant_that_a_task_leaves_does_not_reach_the_workers_connections(monkey
         assert working.wait_for_outcome(job) == "succeeded"
     working.executor.close(60, 0)
     assert set(tenants) == {None}
+
+
+def test_outcome_does_not_overtake_one_that_is_queued():
+    """With one thread, callbacks and log lines follow the order of the jobs."""
+    with paused(OutcomeWriter, "_receive_queued_outcomes") as writer:
+        working = ExecutorHarness()
+        writer.wait()
+        jobs = [tasks.add.dispatch(1, number).job for number in range(2)]
+        working.start_all()
+        eventually(lambda: working.executor.free_capacity == 1)
+    working.executor.close(60, 0)
+    assert list(working.outcomes) == [job.pk for job in jobs]
 
 
 def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
