@@ -1,4 +1,4 @@
-"""Use prepared statements on PostgreSQL for the queries that poll, claim and store successes.
+"""Use prepared statements on PostgreSQL for a worker's most frequent queries.
 
 Unprepared, a poll takes ten times as long to plan as to run, and half of the cost of
 claiming one job is parsing.
@@ -49,7 +49,7 @@ _sessions: WeakKeyDictionary[BaseDatabaseWrapper, _Session] = WeakKeyDictionary(
 
 
 def enable_prepared_statements(connection: BaseDatabaseWrapper) -> None:
-    """Use prepared statements for polls, claims and successes until the connection closes.
+    """Make fetch_rows() prepare its statements until the connection closes.
 
     Call this only on a worker's own connection.
     """
