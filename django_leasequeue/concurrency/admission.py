@@ -168,10 +168,10 @@ class LimitEnforcer:
         """Whether the transaction should end now, to release its locks to a competing claim."""
         return len(self._contended_limit_ids) > self._contended_limit_count_at_start
 
-    def start_jobs(
-        self, target: db.ClaimTarget, jobs: list[db.ClaimedJobRow], max_jobs: int
+    def select_startable_jobs(
+        self, jobs: list[db.ClaimedJobRow], max_jobs: int
     ) -> tuple[list[db.ClaimedJobRow], bool]:
-        """Start up to `max_jobs` of these locked jobs. Return them, and whether to read more.
+        """Return up to `max_jobs` jobs that may start, and whether to query for more jobs.
 
         Jobs that a limit holds back are marked as blocked. Raise MissingSlotRowsError or
         MissingWaitingLinesError if the row of a limit must be created first.
@@ -220,7 +220,6 @@ class LimitEnforcer:
                 admitted = [job._replace(claimed_at=now) for job in admitted]
             query_again |= lines.has_blocked_or_woken_jobs
         self._save_slot_holders()
-        self._statements.start_locked_jobs(target, admitted)
         query_again |= len(self._skipped_job_ids) > skipped_before
         return (
             admitted,

@@ -360,7 +360,7 @@ class LockedWaitingLines:
             self._line_ids_to_check.add(line.pk)
 
     def save(self) -> None:
-        """Save the changes and unblock the jobs that may now start. The caller must flush()."""
+        """Write the pending changes to the database, and unblock the jobs that may now start."""
         self._delete_entries(self._entry_ids_to_delete)
         changes: dict[int, dict[str, object]] = {}
         if self._job_ids_to_block:
@@ -665,7 +665,6 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
                 in_use[row.key] = len(slots.get_job_ids_holding_slots(rows, row.key))
         lines.load_locked_lines(locked_lines)
         lines.save()
-        statements.flush()
     request_wake_for_freed_slots(rows, lines.used_slots_by_key)
     return True
 

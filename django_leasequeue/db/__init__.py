@@ -75,6 +75,7 @@ from django_leasequeue.db.queries.claims import (
     lock_due_jobs,
     poll_lanes,
     start_due_jobs,
+    start_locked_jobs,
 )
 from django_leasequeue.db.queries.deletes import (
     can_delete_during_insert_conflict,

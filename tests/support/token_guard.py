@@ -45,8 +45,6 @@ def find_violation(sql, params):
     """Return the SQL and parameters if the statement is an unguarded write, otherwise None."""
     if _STEP_WRITE.match(sql) and not _is_guarded_step_write(sql):
         return f"{sql} {params!r}"
-    # On PostgreSQL, a claim saves its limits in a WITH clause.
-    sql = re.sub(r"(?s)^WITH .*\) (?=UPDATE)", "", sql)
     if not _JOB_WRITE.match(sql):
         return None
     match = _WHERE_CLAUSE.search(sql)

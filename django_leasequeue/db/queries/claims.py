@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
+from django.db import DatabaseError
 from django.db.models import QuerySet
 
 from django_leasequeue import clock
@@ -16,8 +17,9 @@ from django_leasequeue.db.snapshots.deadline_tracker import DeadlineTracker
 from django_leasequeue.db.snapshots.lane_tracker import LaneTracker, TrackedLane
 from django_leasequeue.db.snapshots.slow_locks import SlowLockDetector
 from django_leasequeue.db.snapshots.stamps import can_track_changes, time_from_text
-from django_leasequeue.db.timestamps import parse_db_datetime
+from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
 from django_leasequeue.db.transactions import is_read_committed
+from django_leasequeue.db.vendors import prepared
 from django_leasequeue.db.vendors.base import BaseJobStatements, LaneBounds
 from django_leasequeue.db.vendors.mysql import MySQLStatements
 from django_leasequeue.db.vendors.postgresql import PostgreSQLStatements
@@ -379,6 +381,25 @@ def _lock_due_jobs_on_innodb(
     return _fetch_claimed_rows(
         statements, statements.lock_due_jobs_sql(limited, len(due), bounds), values
     )
+
+
+def start_locked_jobs(
+    rows: QuerySet[Job], target: ClaimTarget, locked: list[ClaimedJobRow]
+) -> None:
+    """Mark jobs as running. They must come from one lock_due_jobs() call in this transaction."""
+    if not locked:
+        return
+    statements = get_job_statements(rows)
+    values = {
+        **target.as_parameters(),
+        "ids": statements.ids_as_parameter(row.id for row in locked),
+        # Store the time at which the jobs were selected, because the rows in `locked`
+        # already report that as their start time.
+        "now": adapt_datetime(locked[0].claimed_at, statements.connection),
+    }
+    sql, params = statements.bind_parameters(statements.start_locked_jobs_sql(), values)
+    if prepared.update_rows(statements.connection, sql, params) != len(locked):
+        raise DatabaseError("Locked rows were changed unexpectedly.")
 
 
 def get_claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedJobRow]:

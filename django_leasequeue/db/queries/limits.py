@@ -12,13 +12,12 @@ from contextlib import nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db import DatabaseError
 from django.db.models import QuerySet
 
 from django_leasequeue.db.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.locks import write_transaction
-from django_leasequeue.db.queries.claims import ClaimedJobRow, ClaimTarget, RawTimestamp
+from django_leasequeue.db.queries.claims import RawTimestamp
 from django_leasequeue.db.timestamps import (
     DatabaseNow,
     adapt_datetime,
@@ -47,8 +46,6 @@ _REVERSED_AWAITS_SLOT_ORDER = ", ".join(
 )
 # Maximum number of keys whose jobs one statement wakes. SQLite allows 500 terms in a UNION.
 _MAX_KEYS_PER_WAKE = 200
-# A statement with more parameters updates many rows, and repeats too rarely to be prepared.
-_MAX_PREPARED_PARAMETERS = 64
 # On PostgreSQL, a claim holds an advisory lock for each row that it creates. All sessions
 # share the server's lock table, which by default has room for 64 locks per connection.
 _MAX_ROWS_CREATED_IN_CLAIM = 25
@@ -125,41 +122,6 @@ class LimitStatements:
         self._key = self._connection.ops.quote_name("key")
         # For each table, the primary keys of the rows that this transaction tried to create.
         self._tried_to_create: dict[str, set[object]] = {}
-        # The SQL and parameters of the UPDATEs that wait for flush().
-        self._pending_updates: list[tuple[str, Any]] = []
-
-    def start_locked_jobs(self, target: ClaimTarget, jobs: list[ClaimedJobRow]) -> None:
-        """Mark jobs from one lock_due_jobs() call as running, and flush()."""
-        if not jobs:
-            self.flush()
-            return
-        values = {
-            **target.as_parameters(),
-            "ids": self._statements.ids_as_parameter(job.id for job in jobs),
-            # Store the time at which the jobs were selected, because their rows already
-            # report that as their start time.
-            "now": adapt_datetime(jobs[0].claimed_at, self._connection),
-        }
-        sql = self._statements.start_locked_jobs_sql()
-        self._pending_updates.append(self._statements.bind_parameters(sql, values))
-        if self.flush() != len(jobs):
-            raise DatabaseError("Locked rows were changed unexpectedly.")
-
-    def flush(self) -> int:
-        """Run the pending UPDATEs, as one statement on PostgreSQL. Return the last row count."""
-        updates, self._pending_updates = self._pending_updates, []
-        parameters = [value for _, values in updates for value in values]
-        if self._is_postgresql and 0 < len(parameters) <= _MAX_PREPARED_PARAMETERS:
-            *earlier, last = (sql for sql, _ in updates)
-            ctes = ", ".join(f"saved_{n} AS ({sql})" for n, sql in enumerate(earlier))
-            sql = f"WITH {ctes} {last}" if ctes else last
-            return len(
-                prepared.fetch_rows(self._connection, f"{sql} RETURNING 1", parameters)
-            )
-        count = 0
-        for update in updates:
-            count = self._execute(*update)
-        return count
 
     # --- Concurrency keys
 
@@ -219,7 +181,7 @@ class LimitStatements:
         return [SlotJobRow(*row) for row in self._fetch(sql, values)]
 
     def save_slot_holders(self, holders_by_key: Mapping[str, str]) -> None:
-        """Store the JSON text of each key's holders in flush(). The rows must be locked."""
+        """Store the JSON text of each key's holders. The rows must be locked."""
         now = self._statements.now_sql
         # `used_at` is indexed. While it stays the same, PostgreSQL adds no index entries,
         # and so needn't compare them with all that an old snapshot keeps.
@@ -394,7 +356,7 @@ class LimitStatements:
         return LockedLineRow._make((*row[:-3], *times))
 
     def save_lines(self, changes: Mapping[int, Mapping[str, object]]) -> None:
-        """Store the column values of each line in flush(). The rows must be locked."""
+        """Store the column values of each waiting line. The rows must be locked."""
         self._update_each(LINE_TABLE, "id", changes)
 
     # --- SQL fragments
@@ -444,10 +406,9 @@ class LimitStatements:
     def _fetch(self, sql: str, values: Mapping[str, Any]) -> list[tuple[Any, ...]]:
         return self._statements.fetch_as_prepared_statement(sql, values)
 
-    def _execute(self, sql: str, parameters: Any) -> int:
+    def _execute(self, sql: str, parameters: Sequence[object]) -> None:
         with self._connection.cursor() as cursor:
-            cursor.execute(sql.strip(), parameters)
-            return cursor.rowcount
+            cursor.execute(sql.strip(), parameters)  # type: ignore[arg-type]
 
     def _create_missing_rows(
         self,
@@ -508,7 +469,7 @@ class LimitStatements:
         changes: Mapping[Any, Mapping[str, object]],
         *shared_assignments: str,
     ) -> None:
-        """Add one pending UPDATE with values for each row. All rows must set the same columns."""
+        """Give each row its own values with one UPDATE. All rows must set the same columns."""
         if not changes:
             return
         cases = " ".join(["WHEN %s THEN %s"] * len(changes))
@@ -527,4 +488,4 @@ class LimitStatements:
             UPDATE {table} {self._force_primary_key} SET {", ".join(assignments)}
             WHERE {primary_key} IN ({", ".join(["%s"] * len(changes))})
         """
-        self._pending_updates.append((sql.strip(), [*parameters, *changes]))
+        prepared.update_rows(self._connection, sql.strip(), [*parameters, *changes])

@@ -32,6 +32,8 @@ _PREPARE_THRESHOLD = 2
 # How long statements may take in total before their plans are discarded. Planning them
 # again takes a few milliseconds.
 _MAX_PLAN_USE_SECONDS = 0.5
+# An UPDATE with more parameters lists many rows, and repeats too rarely to be prepared.
+_MAX_UPDATE_PARAMETERS = 64
 
 
 @dataclass(slots=True)
@@ -105,3 +107,12 @@ def fetch_rows(
     rows = wrapped.fetchall()
     cursor.pgresult.clear()  # The cursor would keep a copy of the jobs' arguments.
     return rows
+
+
+def update_rows(connection: BaseDatabaseWrapper, sql: str, params: Any) -> int:
+    """Like fetch_rows(), but execute an UPDATE and return the number of matched rows."""
+    if connection in _sessions and len(params) <= _MAX_UPDATE_PARAMETERS:
+        return len(fetch_rows(connection, f"{sql} RETURNING 1", params))
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.rowcount

@@ -9,7 +9,7 @@ A claim has three steps:
 3. Mark due jobs as running, one lane after another.
 
 Without concurrency or rate limits, step 3 is one UPDATE per lane. With limits, it locks
-some rows, and concurrency/admission.py starts those that the limits allow.
+some rows, lets concurrency/admission.py choose among them, and starts the chosen jobs.
 MySQL and MariaDB always lock the rows first.
 
 Step 3 locks rows as it reads them, and skips rows that are already locked (SKIP LOCKED;
@@ -408,9 +408,10 @@ def _start_jobs_within_limits(
         if len(started) >= limit:
             break
         locked = db.lock_due_jobs(rows, target, read_size, unwritable)
-        admitted, read_again = admission.start_jobs(
-            target, locked, limit - len(started)
+        admitted, read_again = admission.select_startable_jobs(
+            locked, limit - len(started)
         )
+        db.start_locked_jobs(rows, target, admitted)
         started += admitted
         if not read_again:
             break

@@ -67,7 +67,7 @@ def test_claim_skips_key_locked_by_another_claim():
     """The claim doesn't wait: it leaves that key's jobs for later and starts the others."""
     first, second = create_keyed_jobs(2)
     with (
-        paused(admission.LimitEnforcer, "start_jobs", after=True) as pause,
+        paused(admission.LimitEnforcer, "select_startable_jobs", after=True) as pause,
         in_thread(lambda: claim(1)) as other,
     ):
         pause.wait()
@@ -125,7 +125,7 @@ def test_run_ends_while_claim_blocks_next_job():
     # On MariaDB, a claim also locks the index entry after those it reads until it commits.
     JobFactory(queue="zzz", scheduled=True)
     with (
-        paused(admission.LimitEnforcer, "start_jobs", after=True) as pause,
+        paused(admission.LimitEnforcer, "select_startable_jobs", after=True) as pause,
         in_thread(claim) as other,
     ):
         pause.wait()
@@ -192,7 +192,7 @@ def test_slots_are_not_pruned_during_claim():
     settle(held)
     Slots.objects.update(used_at=DatabaseNow(-7200))
     with (
-        paused(admission.LimitEnforcer, "start_jobs", after=True) as pause,
+        paused(admission.LimitEnforcer, "select_startable_jobs", after=True) as pause,
         in_thread(claim) as other,
     ):
         pause.wait()
@@ -209,7 +209,9 @@ def test_job_being_claimed_is_not_superseded():
     with temporary_task(lambda: 1, name="newest", concurrency=concurrency) as task:
         old, _ = task.dispatch()
         with (
-            paused(admission.LimitEnforcer, "start_jobs", after=True) as pause,
+            paused(
+                admission.LimitEnforcer, "select_startable_jobs", after=True
+            ) as pause,
             in_thread(claim) as other,
         ):
             pause.wait()

@@ -90,7 +90,7 @@ def test_claim_does_not_wait_for_another_claim_with_same_new_limit(limit, other_
     """Other new limits make the claim create rows outside its transaction."""
     first, _ = (dispatch(**limit("new")) for _ in range(2))
     with (
-        paused(LimitEnforcer, "start_jobs", after=True) as pause,
+        paused(LimitEnforcer, "select_startable_jobs", after=True) as pause,
         in_thread(lambda: claim(1)) as other,
     ):
         pause.wait()
@@ -121,7 +121,7 @@ def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
     # entry from being the holder's.
     dispatch(concurrency=["c", "d"], queue="zzz", delay=3600)
     with (
-        paused(LimitEnforcer, "start_jobs", after=True) as pause,
+        paused(LimitEnforcer, "select_startable_jobs", after=True) as pause,
         in_thread(claim) as other,
     ):
         pause.wait()

@@ -23,8 +23,6 @@ from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add, record_effect_atomically
 
 RATE = Rate("api", 1000, per=60)
-# The statements that save keys or lines. PostgreSQL saves them as it starts the jobs.
-SAVE = 0 if connection.vendor == "postgresql" else 1
 not_on_mysql = pytest.mark.skipif(
     connection.vendor == "mysql",
     reason="Claims on MySQL and MariaDB always read jobs first, and create no rows",
@@ -67,12 +65,10 @@ def test_passing_slots_on_takes_same_statements_for_any_number_of_jobs(keys):
     assert count == (1 if connection.vendor == "postgresql" else 2)
     # Poll, lock the jobs, lock the keys, read their holders, save them, start the jobs.
     started, count = count_statements(claim, expired=False)
-    assert (ids(started), count) == (waiting[: len(keys)], 5 + SAVE)
+    assert (ids(started), count) == (waiting[: len(keys)], 6)
 
 
-@pytest.mark.parametrize(
-    ("keys", "expected"), [([None] * 3, 5 + SAVE), (["a", "b", "c"], 7 + 2 * SAVE)]
-)
+@pytest.mark.parametrize(("keys", "expected"), [([None] * 3, 6), (["a", "b", "c"], 9)])
 def test_claim_with_rate_saves_all_lines_together(keys, expected):
     dispatch(keys, rate=RATE)
     settle(claim())
@@ -88,7 +84,7 @@ def test_worker_polls_once_per_claim_while_it_sees_jobs_with_rate():
     for _ in range(3):
         started, count = count_statements(claim, 1, expired=False, memory=memory)
         claims.append((ids(started), count))
-    assert claims == [([pks[1]], 5 + SAVE), ([pks[2]], 4 + SAVE), ([], 1)]
+    assert claims == [([pks[1]], 6), ([pks[2]], 5), ([], 1)]
     assert not memory.saw_limited_jobs
 
 
@@ -139,11 +135,19 @@ def test_failure_to_discard_plans_does_not_roll_claim_back_unnoticed(monkeypatch
         assert thread.result() == ids(Job.objects.running())
 
 
-def test_claim_saves_more_keys_than_a_prepared_statement_takes():
-    keys = list(map(str, range(limits._MAX_PREPARED_PARAMETERS)))
-    assert dispatch(keys) == ids(claim())
-    dispatch(keys)
-    assert claim() == []
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("count", [2, prepared._MAX_UPDATE_PARAMETERS])
+def test_worker_saves_the_holders_of_any_number_of_keys(count):
+    keys = list(map(str, range(count)))
+
+    def work():
+        with StatementTimeout("default"):
+            assert dispatch(keys) == ids(claim())
+            dispatch(keys)
+            return claim()
+
+    with in_thread(work) as thread:
+        assert thread.result() == []
 
 
 def test_each_rate_counts_its_own_starts():
@@ -203,9 +207,7 @@ def test_waking_jobs_keeps_other_commits_synchronous():
 
 
 @not_on_mysql
-@pytest.mark.parametrize(
-    ("options", "expected"), [({}, 5 + SAVE), ({"rate": RATE}, 8 + 2 * SAVE)]
-)
+@pytest.mark.parametrize(("options", "expected"), [({}, 6), ({"rate": RATE}, 10)])
 def test_claim_creates_rows_without_starting_over(options, expected):
     pks = dispatch(["a", "b", "c"], **options)
     started, count = count_statements(claim, expired=False)
