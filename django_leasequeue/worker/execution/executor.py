@@ -356,8 +356,9 @@ class Executor:
         either.
         """
         deadline = clock.now() + seconds
-        self.stand_in.close(seconds / 2)
-        self._outcome_writer.close(deadline - clock.now())
+        # The writer keeps working meanwhile, and takes over if the stand-in's write fails.
+        self.stand_in.close(seconds)
+        self._outcome_writer.close(max(deadline - clock.now(), 0))
         self.queue_callbacks_for_killed_runs()
         running_callbacks = (
             self._callback_threads.close(_SHUTDOWN_CALLBACK_WAIT_SECONDS)

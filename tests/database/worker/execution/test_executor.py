@@ -573,6 +573,26 @@ def test_job_started_receiver_calling_exit_does_not_affect_job(working, task):
         job_started.disconnect(leave)
 
 
+def test_write_in_a_job_thread_may_use_all_the_time_of_a_shutdown(monkeypatch):
+    working = ExecutorHarness()
+    job = tasks.add.dispatch(1, 2).job
+    close = working.executor.stand_in.close
+
+    def end_write_at_the_last_moment(seconds):
+        if seconds >= DEADLINE:
+            pause.resume()
+            close(seconds)
+
+    monkeypatch.setattr(
+        working.executor.stand_in, "close", end_write_at_the_last_moment
+    )
+    with paused(JobQuerySet, "settle") as pause:
+        working.start_all()
+        pause.wait()
+        working.executor.close(DEADLINE, 0)
+        assert working.outcomes == {job.id: "succeeded"}
+
+
 def test_abandoned_run_stores_no_outcome(announcement):
     working = ExecutorHarness()
     job = tasks.announce_then_wait.dispatch(announcement.path).job
