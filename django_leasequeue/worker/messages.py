@@ -358,7 +358,7 @@ class PipeSender:
             # look stuck, so wait with the lock released and the detection of stuck
             # threads paused.
             with StallDetectionPause():
-                select.select([], [self._descriptor], [], remaining)
+                wait_for_pipe(self._descriptor, select.POLLOUT, remaining)
             with self._lock:
                 if self._write_unsent_messages():
                     return True
@@ -547,3 +547,10 @@ class PipeToSupervisor:
     def report_output_flushed(self) -> None:
         """Report that only exit handlers and threads that tasks have started delay the exit."""
         self._sender.send({"do": "flushed"})
+
+
+def wait_for_pipe(descriptor: int, event: int, seconds: float) -> None:
+    """Wait up to `seconds` for a poll event. select() rejects descriptors above 1023."""
+    poll = select.poll()
+    poll.register(descriptor, event)
+    poll.poll(seconds * 1000)

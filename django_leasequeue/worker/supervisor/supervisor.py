@@ -32,7 +32,7 @@ from django_leasequeue.worker.child.watchdog import get_stall_check_interval, lo
 from django_leasequeue.worker.chores.chore import Chore, ChoreList
 from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.interruption.programs import reap_orphans
-from django_leasequeue.worker.messages import Message, StallReport
+from django_leasequeue.worker.messages import Message, StallReport, wait_for_pipe
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.reporting.log import (
@@ -195,7 +195,7 @@ class Supervisor:
         )
         pause = min(max(due_at - clock.now(), 0), self._chores.seconds_until_due)
         if (rest := min(pause, self._next_read_at - clock.now())) > 0:
-            select.select([self._wakeup_pipe.read_fd], [], [], rest)
+            wait_for_pipe(self._wakeup_pipe.read_fd, select.POLLIN, rest)
             pause -= rest
         events = self._selector.select(pause)
         for key, _ in events:

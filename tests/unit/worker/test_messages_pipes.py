@@ -125,8 +125,7 @@ def test_report_of_a_job_is_not_left_behind_a_full_pipe(pipe_ends, monkeypatch, 
     job = SimpleNamespace(id=1, token=uuid4(), lease=9, safety_buffer=1, renewed_at=0)
     while sender.send({"do": "usage"}):
         pass
-    reader = SimpleNamespace(select=lambda *_: receiver.read())
-    monkeypatch.setattr(messages, "select", reader)
+    monkeypatch.setattr(messages, "wait_for_pipe", lambda *_: receiver.read())
     monkeypatch.setattr(messages, "_SEND_TIMEOUT_SECONDS", DEADLINE)
     if kind == "claimed":
         link.report_claimed_jobs(job.token, [job])

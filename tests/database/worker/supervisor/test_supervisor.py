@@ -2,9 +2,11 @@
 
 import gc
 import os
+import resource
 import signal
 import threading
 import uuid
+from contextlib import ExitStack
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -66,6 +68,18 @@ def wait_past_first_lease(job):
     """Wait until the job's lease has been extended by more than a full lease period."""
     first = row(job)["processing_until"]
     eventually(lambda: row(job)["processing_until"] > first + timedelta(seconds=LEASE))
+
+
+def test_project_may_have_over_a_thousand_open_files(short_leases):
+    job = tasks.add.dispatch(1, 2).job
+    soft, hard = limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
+        for _ in range(1024):
+            stack.enter_context(open(os.devnull))
+        Supervisor(options(drain=True), DrainProgress()).run()
+    assert row(job)["status"] == "succeeded"
 
 
 def test_job_may_run_longer_than_its_lease(short_leases, announcement):
