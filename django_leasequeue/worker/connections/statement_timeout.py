@@ -150,7 +150,7 @@ class StatementTimeout:
             return True
         connection.close()
         try:
-            with self, connection.cursor() as cursor:
+            with self, connections[self._database].cursor() as cursor:
                 cursor.execute("SELECT 1")
         except Error:
             return True

@@ -130,6 +130,13 @@ def test_connection_is_replaced_after_an_error(pool):
         assert read_borrowed_session_id() != first
 
 
+def test_outage_probe_opens_no_third_connection(pool):
+    """That connection would have no timeout, and would stay open."""
+    with share_connections("default"):
+        assert not StatementTimeout("default").is_outage(OperationalError("unknown"))
+        assert connection.connection is None
+
+
 def test_refused_connection_is_an_outage_although_the_other_one_works(pool):
     """Otherwise the outcome writer would blame the outcome, and drop its result."""
     timeout = StatementTimeout("default")
