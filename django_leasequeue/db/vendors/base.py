@@ -115,7 +115,7 @@ class BaseJobStatements(ABC):
         return sql.strip(), values or None
 
     def execute(self, sql: str, values: Mapping[str, Any]) -> int:
-        """Run an UPDATE and return the number of rows that it matched."""
+        """Run a write and return the number of rows that it matched or inserted."""
         with self.connection.cursor() as cursor:
             cursor.execute(*self.bind_parameters(sql, values))
             return cursor.rowcount

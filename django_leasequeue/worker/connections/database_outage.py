@@ -45,8 +45,8 @@ class DatabaseRetry:
     """Exponential backoff with jitter and rate-limited logging for failing statements.
 
     `action` describes the operation in log messages, as in "Cannot <action>". An
-    instance belongs to one thread, and closes that thread's connection after a failure.
-    Used as a context manager, it suppresses the block's exception and sets
+    instance serves one thread at a time, and closes that thread's connection after a
+    failure. Used as a context manager, it suppresses the block's exception and sets
     `retry_delay`.
     """
 

@@ -1,10 +1,10 @@
 """Let a process's own threads share two database connections.
 
-Up to seven threads claim jobs, store outcomes, steps, progress and run counts, and
+Several threads claim jobs, store outcomes, steps, progress and run counts, and
 check for schedules and maintenance. Each needs a connection only briefly. So a thread
-inside share_connections() borrows one for each StatementTimeout block, and
-`connections[alias]` is the borrowed connection until the block ends. Such a block must
-leave no session state behind.
+inside share_connections() or set_shared_database() borrows one for each StatementTimeout
+block, and `connections[alias]` is the borrowed connection until the block ends. Such a
+block must leave no session state behind.
 
 The threads that renew leases and listen for notifications don't share their connections.
 """

@@ -43,14 +43,13 @@ class Wakeup:
         self._wakeup_signals.put(True)
 
     def sleep(self, seconds: float) -> bool:
-        """Sleep for up to `seconds`, and return whether `wake()` interrupted the sleep."""
+        """Sleep for up to `seconds`, and return whether the sleep was interrupted."""
         try:
             with StallDetectionPause():
                 self.was_rescheduled = self._wakeup_signals.get(timeout=max(seconds, 0))
         except Empty:
             return False
-        # Discard any further queued wakeups. The caller is about to poll anyway, and
-        # once is enough.
+        # Merge any further queued wakeups into this one, since one poll serves them all.
         while not self._wakeup_signals.empty():
             self.was_rescheduled &= self._wakeup_signals.get()
         return True
