@@ -14,9 +14,9 @@ One worker runs a backlog of jobs that each update a row. The kinds are:
 The table has the medians of the turns. CPU times and the worker's context switches are
 per job, include the task's own work, and come from Linux's /proc.
 
-With --against, another version takes turns with this checkout. Each version migrates a
-database on a server of its own, and dispatches its own jobs. A ratio is the median of
-this checkout's figure divided by the other version's in the same turn.
+With --against or --against-no-reset, another version takes turns with this checkout. Each
+version migrates a database on a server of its own, and dispatches its own jobs. A ratio
+is the median of this checkout's figure divided by the other version's in the same turn.
 """
 
 import argparse
@@ -42,6 +42,8 @@ from tests.support.databases.server_programs import ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 COLUMNS = ("jobs/s", "worker CPU, µs", "context switches", "server CPU, µs")
+# If this function does nothing, a job inherits the previous job's session. See apps.py.
+RESET_FUNCTION = "worker.connections.job_connections._end_session"
 # Measures a kind of job once, and returns a figure for each column. SQLite has no server.
 Measure = Callable[[str], list[float]]
 
@@ -51,15 +53,18 @@ def main(arguments: list[str]) -> int:
     options = parse_args(arguments)
     stop_on_signals()
     with contextlib.ExitStack() as stack:
-        versions = {THIS_VERSION: ROOT}
+        versions = {THIS_VERSION: import_path(ROOT)}
         if options.against:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             copy_package(options.against, directory)
-            versions = {options.against: directory, **versions}
+            versions = {options.against: import_path(directory), **versions}
+        elif options.against_no_reset:
+            env = {**import_path(ROOT), "BENCHMARK_WITHOUT": RESET_FUNCTION}
+            versions = {"no reset": env, **versions}
         try:
             measures = {
-                name: stack.enter_context(start_version(path, options))
-                for name, path in versions.items()
+                name: stack.enter_context(start_version(env, options))
+                for name, env in versions.items()
             }
         except (ServerMissing, ServerFailed) as error:
             sys.exit(str(error))
@@ -72,14 +77,15 @@ def main(arguments: list[str]) -> int:
 
 
 @contextlib.contextmanager
-def start_version(version: Path, options: argparse.Namespace) -> Iterator[Measure]:
+def start_version(
+    env: dict[str, str], options: argparse.Namespace
+) -> Iterator[Measure]:
     """Start a version's database, and the process that measures its workers."""
-    path = import_path(version)
     with (
-        temporary_database_and_server(options.db, **path) as (db_settings, server),
+        temporary_database_and_server(options.db, **env) as (db_settings, server),
         subprocess.Popen(
             [sys.executable, "-m", "benchmarks.job_cost.process"],
-            env=environment(db_settings, **path),
+            env=environment(db_settings, **env),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -131,7 +137,13 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     add("--seconds", type=float, default=1.2, help="time limit of each measure (1.2)")
     add("--turns", type=int, default=5, help="repetitions of each measure (5)")
     add("--only", nargs="+", choices=KINDS, default=KINDS, help="kinds of job (all)")
+    add = parser.add_mutually_exclusive_group().add_argument
     add("--against", help="a commit, or the directory of a checkout, to compare with")
+    add(
+        "--against-no-reset",
+        action="store_true",
+        help="compare with a worker that doesn't reset sessions",
+    )
     return parser.parse_args(arguments)
 
 

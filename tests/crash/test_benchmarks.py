@@ -63,8 +63,9 @@ def test_job_cost_benchmark():
     not (ROOT / ".git").exists(),
     reason="Requires a Git checkout, to compare two commits",
 )
-def test_job_cost_benchmark_compares_each_kind_with_a_commit():
-    options = ["--db", settings.DATABASE, "--n=20", "--turns=1", "--against=HEAD"]
+@pytest.mark.parametrize("against", ["--against=HEAD", "--against-no-reset"])
+def test_job_cost_benchmark_compares_each_kind_with_another_version(against):
+    options = ["--db", settings.DATABASE, "--n=20", "--turns=1", against]
     table = run_benchmark("job_cost", *options).stdout
     assert re.findall(r"(\w+) \| ratio(?: \| [\d.]+){3}", table) == list(KINDS)
 
