@@ -12,6 +12,7 @@ from django.conf import settings
 
 from django_leasequeue import db
 from django_leasequeue.worker.connections import statement_timeout
+from django_leasequeue.worker.run import leftover_state
 from tests.support import field_counters, token_guard
 from tests.support.helpers import announcement as open_announcement
 from tests.support.helpers import new_connection
@@ -104,6 +105,13 @@ def reset_session_timeouts():
     """Remove the session timeouts that worker code may have set on the test thread's connection."""
     yield
     statement_timeout.remove_statement_timeout("default")
+
+
+@pytest.fixture(autouse=True)
+def reset_process_replacement():
+    """Stop treating the test process as a supervised child, once a test's Executor has done so."""
+    yield
+    leftover_state.replace_process = None
 
 
 @pytest.fixture
