@@ -16,6 +16,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 VENV_DIR = ROOT / ".venv"
+STAMP_NAME = "made-from"
 MIN_PYTHON_VERSION = (3, 11)
 # Wait for the dpkg lock, which unattended upgrades may hold, and retry failed downloads.
 APT = (
@@ -51,9 +52,7 @@ def virtual_environment(name, *requirements, python=sys.executable):
     """
     directory = VENV_DIR / name
     program = directory / "bin" / "python"
-    stamp = directory / "made-from"
-    fingerprint = _fingerprint(python, requirements)
-    if stamp.exists() and stamp.read_text() == fingerprint:
+    if is_up_to_date(name, *requirements, python=python):
         return program
     shutil.rmtree(directory, ignore_errors=True)
     print(f"Making {directory.relative_to(ROOT)} ...", flush=True)
@@ -65,8 +64,19 @@ def virtual_environment(name, *requirements, python=sys.executable):
         [*pip, *timeout_option, *requirements],
         f"pip could not install {' '.join(requirements)}",
     )
-    stamp.write_text(fingerprint)
+    (directory / STAMP_NAME).write_text(_fingerprint(python, requirements))
     return program
+
+
+def is_up_to_date(name, *requirements, python=sys.executable):
+    """Return whether virtual_environment() would reuse `.venv/NAME`."""
+    stamp = VENV_DIR / name / STAMP_NAME
+    return stamp.exists() and stamp.read_text() == _fingerprint(python, requirements)
+
+
+def can_create_venv(python):
+    # Debian's python3 includes venv but lacks ensurepip, which venv needs.
+    return succeeds([python, "-c", "import ensurepip, venv"])
 
 
 def apt_install(packages, purpose):
@@ -118,8 +128,7 @@ def _root_prefix():
 
 
 def _create_venv(directory, python):
-    # Debian's python3 includes venv but lacks ensurepip, which venv needs.
-    if not succeeds([python, "-c", "import ensurepip, venv"]):
+    if not can_create_venv(python):
         version = output(
             [python, "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
         )

@@ -8,8 +8,8 @@
 
 Only Python is required. The command creates its virtual environments under .venv/,
 starts private database servers, and installs missing programs if it is permitted to.
-Arguments after `--` are passed to pytest. A final summary lists what ran, what was
-skipped, and why.
+It first lists what it will install. Arguments after `--` are passed to pytest. A final
+summary lists what ran, what was skipped, and why.
 """
 
 import argparse
@@ -27,11 +27,21 @@ from example_project.bootstrap import CannotInstall
 from tests.support.databases import servers
 from tests.support.databases.server_programs import (
     DISPLAY_NAMES,
-    PATH_VARIABLES,
-    ServerMissing,
     server_kind,
 )
-from tests.support.runner import matrix, sampling, suite_runs, system_packages
+from tests.support.runner import (
+    install_sizes,
+    matrix,
+    sampling,
+    suite_runs,
+)
+from tests.support.runner.installer import (
+    CELERY_BEAT_DIR,
+    OLDER_CELERY_DIR,
+    Installer,
+    django_for,
+    version_tuple,
+)
 from tests.support.runner.matrix import (
     DATABASES,
     DJANGO_BY_PYTHON,
@@ -39,10 +49,7 @@ from tests.support.runner.matrix import (
     OLDER_SERVERS,
 )
 
-MYSQL_FAMILY = {"mariadb", "mysql"}
 PROGRESS_INTERVAL_SECONDS = 25
-OLDER_CELERY_DIR = bootstrap.VENV_DIR / matrix.OLDER_CELERY_PART / "packages"
-CELERY_BEAT_DIR = bootstrap.VENV_DIR / "celery-beat" / "packages"
 # The options of pytest whose value may be a path, but isn't a test to run.
 PYTEST_OPTIONS = {"-c", "-k", "--basetemp", "--deselect", "--ignore", "--junitxml"}
 CHECKS = {
@@ -78,35 +85,40 @@ class Session:
         self.preliminary_runs = []  # The runs that precede the tests.
         self.runs = []
         self.runner = suite_runs.Runner(options.jobs, self.print_result)
-        self.interpreters = {}  # Maps a Python version such as "3.13" to its Interpreter.
-        # Maps a Python version to the executable in its virtual environment.
-        self.venv_pythons = {}
-        self.has_galera = False
-
-    @property
-    def newest_python(self):
-        """The Python executable of the virtual environment with the newest Python version."""
-        return self.venv_pythons[max(self.venv_pythons, key=version_tuple)]
+        self.installer = Installer(
+            options, self.record_missing, self.skip_messages.append
+        )
 
     @property
     def skips_slow(self):
         """Return whether the tests marked `slow` are skipped."""
-        return not (self.options.matrix or self.options.chosen)
+        return not (self.options.matrix or self.options.sample or self.options.chosen)
 
     def main(self):
         """Set up the environments and servers, run all checks and tests, and return the
         exit code.
         """
         started = time.monotonic()
+        self.installer.find_pythons()
+        installs = self.installer.list_installs()
+        if installs:
+            print(install_sizes.describe(installs), flush=True)
+        if self.options.dry_run:
+            print("Nothing was installed." if installs else "Nothing is missing.")
+            return 0
         shutil.rmtree(suite_runs.RESULTS_DIR, ignore_errors=True)
         suite_runs.RESULTS_DIR.mkdir(parents=True)
         with self.progress_reporting(started):
-            self.find_pythons()
-            extras = self.prepare_drivers()
+            self.installer.install_pythons()
+            self.installer.prepare_drivers()
+            requirements = {
+                series: self.installer.list_requirements(series)
+                for series in self.installer.interpreters
+            }
             with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as executor:
-                starting = executor.submit(self.start_servers, stack)
+                starting = executor.submit(self.installer.start_servers, stack)
                 try:
-                    self.make_environments(extras)
+                    self.installer.make_environments(requirements)
                     self.plan_checks()
                     self.runner.run(self.preliminary_runs)
                     running = starting.result()
@@ -116,6 +128,7 @@ class Session:
                 self.plan(running)
                 self.runner.run(self.runs)
             self.report_coverage()
+        self.check_that_every_test_ran()
         return self.report(running, time.monotonic() - started)
 
     @contextlib.contextmanager
@@ -143,187 +156,44 @@ class Session:
             done.set()
             thread.join()
 
-    def find_pythons(self):
-        versions = self.options.python or sorted(
-            DJANGO_BY_PYTHON, key=version_tuple, reverse=True
-        )
-        for series in versions:
-            # Install a missing Python version only for the full matrix.
-            interpreter = system_packages.find_interpreter(
-                series,
-                install=not self.options.no_install,
-                required=self.options.matrix,
-            )
-            if interpreter:
-                self.interpreters[series] = interpreter
-                if not (self.options.python or self.options.matrix):
-                    break  # By default, only the newest version is tested.
-            elif self.options.python or self.options.matrix:
-                self.skip_messages.append(f"Python {series}: not installed")
-        if not self.interpreters:
-            # Fall back to the current interpreter: testing an unsupported version is
-            # better than running no tests.
-            this = system_packages.current_interpreter()
-            self.interpreters[this.series] = this
-
-    def start_servers(self, stack):
-        """Install and start the database servers, and return a dict of name to Server.
-
-        The servers are stopped when `stack` is closed.
-        """
-        programs = self.find_servers()
-        with ThreadPoolExecutor(1) as executor:
-            tools = executor.submit(self.find_tools, programs)
-            running = stack.enter_context(servers.run_servers(programs.values()))
-            tools.result()
-        return dict(zip(programs, running, strict=True))
-
-    def find_servers(self):
-        """Return a dict of name to Program for the available servers, and skip the missing ones."""
-        programs = {}
-        for name in list(self.options.db):
-            if name == "sqlite":
-                continue
-            install = not self.options.no_install
-            try:
-                programs[name] = system_packages.ensure_server(name, install=install)
-            except ServerMissing as missing:
-                self.options.db.remove(name)
-                variable = PATH_VARIABLES[server_kind(name)]
-                self.record_missing(
-                    f"{str(missing).strip()}\nTo use a server program of your own, set "
-                    f"{variable} to its path and pass --db {server_kind(name)}."
-                )
-        return programs
-
-    def find_tools(self, programs):
-        """Find or install the other tools that some tests need in addition to these servers."""
-        install = not self.options.no_install
-        if self.options.matrix and "mariadb-10.11" in programs:
-            try:
-                system_packages.ensure_galera(install=install)
-                self.has_galera = True
-            except ServerMissing as missing:
-                # This isn't a failure even with --require-all, because not every
-                # MariaDB build includes Galera.
-                self.skip_messages.append(f"MariaDB in a cluster: {missing}")
-        if self.options.matrix:
-            try:
-                system_packages.ensure_promtool(install=install)
-            except ServerMissing as missing:
-                self.record_missing(f"The alert rules: {missing}")
-        if "postgres" in map(server_kind, programs):
-            try:
-                system_packages.ensure_pgbouncer(install=install)
-            except ServerMissing as missing:
-                self.record_missing(f"PostgreSQL behind a pooler: {missing}")
-        if (
-            "sqlite" in self.options.db
-            and self.options.checks
-            and not self.options.chosen
-        ):
-            try:
-                system_packages.ensure_browser(install=install)
-            except ServerMissing as missing:
-                self.record_missing(f"The admin in a browser: {missing}")
-
     def record_missing(self, message):
         """Record that something is missing: a failure with --require-all, otherwise a skip."""
         (self.failures if self.options.require_all else self.skip_messages).append(
             message
         )
 
-    def prepare_drivers(self):
-        """Install the database drivers' build dependencies, and return the package
-        extras to install.
-        """
-        extras = {"dev"}
-        in_family = [
-            name for name in self.options.db if server_kind(name) in MYSQL_FAMILY
-        ]
-        if in_family:
-            try:
-                for python in self.interpreters.values():
-                    system_packages.prepare_mysqlclient(python)
-                extras.add("mysql")
-            except CannotInstall as error:
-                for name in in_family:
-                    self.options.db.remove(name)
-                self.record_missing(f"MySQL and MariaDB: {error}")
-        return extras
-
-    def make_environments(self, extras):
-        newest = max(self.interpreters, key=version_tuple)
+    def get_parts(self, series, database):
+        """Return the parts to run on a Python version and database."""
+        is_newest = self.installer.is_newest(series)
+        is_oldest = series == min(self.installer.interpreters, key=version_tuple)
+        if self.options.chosen:
+            return matrix.chosen_parts(self.options.chosen, database)
         if self.options.matrix:
-            extras_of_newest = extras | {
-                "deployment",
-                "docs",
-                "other-apps",
-                "task-libraries",
-                "types",
-            }
+            parts = matrix.full_matrix_parts(
+                database, is_newest=is_newest, is_oldest=is_oldest
+            )
+        elif self.options.sample:
+            parts = matrix.sample_parts(database, is_newest=is_newest)
         else:
-            extras_of_newest = extras
-
-        def make(series):
-            chosen = extras_of_newest if series == newest else extras
-            package = f"{bootstrap.ROOT}[{','.join(sorted(chosen))}]"
-            return bootstrap.virtual_environment(
-                f"tests-{series}",
-                "--no-compile",  # Most of it is never imported.
-                "--constraint",
-                str(bootstrap.ROOT / "tests" / "constraints.txt"),
-                "--editable",
-                package,
-                f"Django~={django_for(series)}.0",
-                python=self.interpreters[series].path,
-            )
-
-        with ThreadPoolExecutor(self.options.jobs) as pool:
-            executables = pool.map(make, self.interpreters)
-            # Celery is pure Python, so one copy serves every environment.
-            bootstrap.virtual_environment(
-                matrix.OLDER_CELERY_PART,
-                "--no-compile",
-                "--no-deps",
-                f"--target={OLDER_CELERY_DIR}",
-                *matrix.OLDER_CELERY_PACKAGES,
-            )
-            bootstrap.virtual_environment(
-                CELERY_BEAT_DIR.parent.name,
-                "--no-compile",
-                "--no-deps",
-                f"--target={CELERY_BEAT_DIR}",
-                *matrix.CELERY_BEAT_PACKAGES,
-            )
-            self.venv_pythons = dict(zip(self.interpreters, executables, strict=True))
+            return matrix.default_parts(database)
+        if is_oldest and database in ("postgres", "postgres-15"):
+            parts[matrix.PSYCOPG2_PART] = matrix.PSYCOPG2_TESTS
+        return parts
 
     def plan(self, running):
         """Add the test runs to `self.runs`. `running` maps each database name to its Server."""
-        newest = max(self.venv_pythons, key=version_tuple)
-        oldest = min(self.venv_pythons, key=version_tuple)
-        planned = []  # Contains (is low priority, index in matrix.PARTS, Run) tuples.
+        planned = []  # Contains (index in matrix.PARTS, Run) tuples.
 
-        def add(part, run, is_low_priority=False):
-            planned.append((is_low_priority, matrix.PARTS.index(part), run))
+        def add(part, run):
+            planned.append((matrix.PARTS.index(part), run))
 
         if self.skips_slow:
             self.skip_messages.append("tests marked slow: run with --matrix")
         if sample := self.options.sample:
-            self.skip_messages.append(f"the files that aren't in --sample {sample}")
-        for series in self.venv_pythons:
-            is_newest = series == newest
+            self.skip_messages.append(f"the tests that aren't in --sample {sample}")
+        for series in self.installer.venv_pythons:
             for database in self.options.db:
-                if self.options.chosen:
-                    parts = matrix.chosen_parts(self.options.chosen, database)
-                elif self.options.matrix:
-                    place = {"is_newest": is_newest, "is_oldest": series == oldest}
-                    parts = matrix.full_matrix_parts(database, **place)
-                else:
-                    parts = matrix.default_parts(database)
-                if sample:
-                    parts = sampling.sample_parts(parts, database, sample)
-                for part, tests in parts.items():
+                for part, tests in self.get_parts(series, database).items():
                     if part in matrix.CHECKS_ONLY_PARTS and not self.options.checks:
                         self.skip_messages.append(
                             f"{series} {part}: runs with --checks"
@@ -332,18 +202,18 @@ class Session:
                     run = self.build_run(series, database, part, tests)
                     if database in running:
                         run.environment.update(servers.environment([running[database]]))
-                    add(part, run, is_low_priority=not is_newest)
+                    add(part, run)
         if self.options.matrix and not self.options.chosen:
             for kind in dict.fromkeys(map(server_kind, self.options.db)):
-                command = [self.newest_python, *CHAOS_BENCHMARK, "--db", kind]
+                command = [self.installer.newest_python, *CHAOS_BENCHMARK, "--db", kind]
                 add("others", suite_runs.Run(f"chaos {kind}", command, is_pytest=False))
             clusters = {
                 name: "group" for name in running if server_kind(name) == "mysql"
             }
-            if self.has_galera:
+            if self.installer.has_galera:
                 clusters["mariadb-10.11"] = "galera"
             for name, kind in clusters.items():
-                command = [self.newest_python, *CLUSTER_BENCHMARK, kind]
+                command = [self.installer.newest_python, *CLUSTER_BENCHMARK, kind]
                 program = servers.environment([running[name]])
                 add(
                     "others",
@@ -351,7 +221,7 @@ class Session:
                         f"cluster {name}", command, program, is_pytest=False
                     ),
                 )
-        self.runs += [run for _, _, run in sorted(planned, key=lambda item: item[:2])]
+        self.runs += [run for _, run in sorted(planned, key=lambda item: item[0])]
 
     def plan_checks(self):
         """Plan the checks, which run before the tests because they need no database server."""
@@ -359,13 +229,17 @@ class Session:
         if self.options.matrix:
             checks = CHECKS | MATRIX_CHECKS
             # Without this, pyright would look for Django in the first `python` on PATH.
-            checks["pyright"] = [*checks["pyright"], "--pythonpath", self.newest_python]
+            checks["pyright"] = [
+                *checks["pyright"],
+                "--pythonpath",
+                self.installer.newest_python,
+            ]
         if not self.options.chosen:
             checks = checks | PRECOMPILE_STEP
         self.preliminary_runs += [
             suite_runs.Run(
                 name,
-                [self.newest_python, *arguments],
+                [self.installer.newest_python, *arguments],
                 matrix.SPEEDUP_ENV,
                 is_pytest=False,
             )
@@ -384,15 +258,27 @@ class Session:
         }
         if self.options.matrix:
             variables |= matrix.FULL_MATRIX_ENV
-        elif self.interpreters[series].has_mimalloc:
+        elif self.installer.interpreters[series].has_mimalloc:
             variables |= matrix.HUGE_PAGES_ENV
-        command = [self.venv_pythons[series], "-X", "dev", "-m"]
+        command = [self.installer.venv_pythons[series], "-X", "dev", "-m"]
         if self.options.coverage:
             command += ["coverage", "run", "-m"]
         cache = suite_runs.RESULTS_DIR / f"cache-{name.replace(' ', '-')}"
         command += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
-        if self.skips_slow:
-            command += ["-m", "not slow"]
+        command += [f"--junitxml={suite_runs.RESULTS_DIR / name.replace(' ', '-')}.xml"]
+        command += ["-m", "not slow" if self.skips_slow else "slow or not slow"]
+        if sample := self.options.sample:
+            if part == matrix.PSYCOPG2_PART:
+                target = sampling.PSYCOPG2
+            else:
+                target = (
+                    database if self.installer.is_newest(series) else sampling.OLDEST
+                )
+            command += ["-p", sampling.__name__, f"--sample={sample}"]
+            # With the seed, a repetition also has the same order.
+            command += [f"--sample-target={target}", f"--randomly-seed={sample}"]
+        if part == matrix.PSYCOPG2_PART:
+            variables["LEASEQUEUE_TEST_DRIVER"] = "psycopg2"
         if part in ("celery", matrix.OLDER_CELERY_PART):
             command += ["--ds", matrix.CELERY_SETTINGS]
         if part in ("celery", matrix.OLDER_CELERY_PART, matrix.RELEASED_PART):
@@ -408,12 +294,19 @@ class Session:
         if not run.passed or len(self.runs) == 1:
             print(run.log.read_text(errors="replace"), flush=True)
 
+    def check_that_every_test_ran(self):
+        """After the whole matrix, report the tests that every run has skipped."""
+        if self.options.is_whole_matrix:
+            reports = suite_runs.RESULTS_DIR.glob("*.xml")
+            for test in suite_runs.list_tests_skipped_everywhere(reports):
+                self.record_missing(f"a run that doesn't skip {test}")
+
     def report_coverage(self):
         if not self.options.coverage:
             return
         environment = {"COVERAGE_FILE": str(suite_runs.RESULTS_DIR / ".coverage")}
         for name, arguments in {"combine": ["combine"], "coverage": ["report"]}.items():
-            command = [self.newest_python, "-m", "coverage", *arguments]
+            command = [self.installer.newest_python, "-m", "coverage", *arguments]
             run = suite_runs.Run(name, command, environment, is_pytest=False)
             suite_runs.Runner(1, lambda run: None).run([run])
             self.runs.append(run)
@@ -421,14 +314,14 @@ class Session:
 
     def report(self, running, seconds):
         versions = {name: str(server.program) for name, server in running.items()}
-        versions["sqlite"] = f"SQLite {sqlite_version(self.newest_python)}"
+        versions["sqlite"] = f"SQLite {sqlite_version(self.installer.newest_python)}"
         print("\nPython   Django  Database            Tests          Result")
         for run in [*self.runs, *self.preliminary_runs]:
             if not run.is_pytest:
                 print(f"{run.name:<52}{run.result} in {run.seconds:.0f} s")
                 continue
             series, django, database, part = run.name.split()
-            python = str(self.interpreters[series])
+            python = str(self.installer.interpreters[series])
             result = f"{run.result} in {run.seconds:.0f} s"
             where = versions[database]
             print(f"{python:<9}{django:<8}{where:<20}{part:<15}{result}")
@@ -449,14 +342,6 @@ class Session:
         print(f" {summary} ".center(80, "="), flush=True)
         has_passed = all(run.passed for run in [*self.runs, *self.preliminary_runs])
         return 0 if has_passed and not self.failures else 1
-
-
-def django_for(series):
-    return DJANGO_BY_PYTHON.get(series, list(DJANGO_BY_PYTHON.values())[-1])
-
-
-def version_tuple(series):
-    return tuple(map(int, series.split(".")))
 
 
 def sqlite_version(python):
@@ -500,15 +385,20 @@ def parse(arguments):
         "--sample",
         type=int,
         choices=sampling.SAMPLES,
-        help="only the core tests and this third of the other files, as in CI",
+        metavar=f"1-{len(sampling.SAMPLES)}",
+        help="the core tests and this share of the others, as in CI",
     )
     add("--coverage", action="store_true", help="measure and list the coverage")
     add("--require-all", action="store_true", help="what is missing is a failure")
     add("--no-install", action="store_true", help="install no server or browser")
+    add("--dry-run", action="store_true", help="only list what would be installed")
     # The default can exceed the number of CPUs because most concurrency and crash tests
     # spend their time waiting.
     add("--jobs", type=int, default=6, help="runs at a time (6)")
     options = parser.parse_args(arguments)
+    options.is_whole_matrix = options.matrix and not (
+        options.db or options.python or rest
+    )
     options.db = options.db or list(all_databases if options.matrix else DATABASES)
     unknown_names = set(options.db) - set(valid_names)
     if unknown_names:
@@ -516,6 +406,8 @@ def parse(arguments):
             f"no such database: {', '.join(sorted(unknown_names))}; there are "
             f"{', '.join(valid_names)}"
         )
+    if options.sample and (options.matrix or set(options.db) - set(DATABASES)):
+        parser.error(f"--sample runs without --matrix, on {', '.join(DATABASES)}")
     options.checks |= options.matrix
     options.chosen = [
         word

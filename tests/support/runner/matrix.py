@@ -2,8 +2,8 @@
 
 The default run uses one Python. It runs every test on SQLite, and on each database
 server the tests that depend on the server: SQL, locks, races and lost connections. It
-skips tests marked `slow`, and CI runs a sample of it (see sampling.py). `--matrix`
-includes the slow tests and covers all supported versions.
+skips tests marked `slow`. `--matrix` includes the slow tests and covers all supported
+versions. CI runs a sample of both (see sampling.py).
 """
 
 from pathlib import Path
@@ -13,6 +13,7 @@ from tests.support.databases.server_programs import server_kind
 
 # Maps each Python version to the newest Django version that is tested with it.
 DJANGO_BY_PYTHON = {"3.11": "5.2", "3.12": "6.0", "3.13": "6.1", "3.14": "6.1"}
+OLDEST_PYTHON = next(iter(DJANGO_BY_PYTHON))
 # The databases of the default run, named as in server_programs.py.
 DATABASES = ["sqlite", "postgres", "mysql", "mariadb-11.8"]
 # The full matrix uses the newest version of each server and an older one. MariaDB 10.11
@@ -225,14 +226,6 @@ MYSQL_TESTS = _test_paths(
     "worker/connections/session_reset",
     "worker/wakeups/idle_watch",
 )
-# Tests of processes, signals and options. Other tests cover their SQL on every server,
-# so the full matrix runs these only on SQLite and PostgreSQL.
-PROCESS_TESTS = [
-    *_test_paths(
-        "crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeout"
-    ),
-    *_test_paths("database", "backend/backend_runs"),
-]
 # The files in tests/database that start the most processes. On SQLite they run as a
 # separate part, because the remaining tests would otherwise finish last.
 COMMAND_TESTS = _test_paths(
@@ -273,6 +266,16 @@ PYTHON_SPECIFIC_TESTS = [
     *_test_paths("concurrency", "db/sqlite", "worker/workers"),
     *_test_paths("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
     *_test_paths("crash", "halts", "task_signals"),
+]
+# The oldest Python repeats PostgreSQL's tests with the older driver.
+PSYCOPG2_PART = "psycopg2"
+PSYCOPG2_TESTS = [
+    *SQL_TESTS,
+    *DATABASE_SPECIFIC_TESTS,
+    *EXTRA_POSTGRES_TESTS,
+    RACE_TESTS,
+    *CONNECTION_LOSS_TESTS,
+    *_test_paths("crash", "frozen", "poison", "sigkill", "timeout"),
 ]
 # Tests that check the package's own files and don't depend on Django, Python or the database.
 PACKAGE_FILE_TESTS = _test_paths(
@@ -328,8 +331,8 @@ CELERY_BEAT_PACKAGES = [
     "django-timezone-field==7.2.2",
     "python-crontab==3.4.0",
 ]
-# The files that only the full matrix runs on each server, so that CI ends in time on a slow
-# machine. The default run has each of them on SQLite and on at least one other server.
+# The files that only the full matrix runs on each server, to keep the default run
+# short. The default run has each of them on SQLite and on at least one other server.
 MATRIX_ONLY_TESTS = {
     "postgres": [
         *_test_paths(
@@ -425,6 +428,7 @@ PARTS = [
     "functions",
     "others",
     "statements",
+    PSYCOPG2_PART,
     "races",
     "admin",
     "commands",
@@ -531,7 +535,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
 
     The newest Python runs every file on SQLite and the newest servers. The exceptions
     are tests/unit, tests/released, tests/functions and the browser tests, which use no
-    server, and PROCESS_TESTS.
+    server.
 
     The oldest Python runs SQL_TESTS on the newest servers. On SQLite it runs everything
     except the race and crash tests that depend on neither Django nor Python. The
@@ -542,7 +546,6 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
     if database != "sqlite":
         if not is_newest:
             return {"statements": SQL_TESTS} if is_oldest else {}
-        excluded = [] if server_kind(database) == "postgres" else PROCESS_TESTS
         others = _without(
             ["tests"],
             RACE_TESTS,
@@ -554,11 +557,9 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             PROGRAM_TESTS,
             CELERY_TESTS,
             "tests/unit",
-            *excluded,
         )
-        kills = _without([CRASH_TESTS], *excluded)
         return {
-            "kills": kills,
+            "kills": [CRASH_TESTS],
             "races": [RACE_TESTS],
             "others": others,
             "model": [MODEL_TESTS, PROGRAM_TESTS],
@@ -595,6 +596,16 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
     }
 
 
+def sample_parts(database, *, is_newest):
+    """Return the parts from which `--sample` selects tests."""
+    if database != "sqlite":
+        return full_matrix_parts(database, is_newest=is_newest, is_oldest=False)
+    if is_newest:
+        return default_parts(database)
+    parts = full_matrix_parts(database, is_newest=False, is_oldest=True)
+    return {**parts, "kills": [CRASH_TESTS, RACE_TESTS]}
+
+
 def chosen_parts(paths, database):
     """Return the parts for the paths, or test ids, that were given on the command line."""
     directory = (bootstrap.ROOT / CELERY_TESTS).resolve()
@@ -612,6 +623,20 @@ def chosen_parts(paths, database):
     if database == "sqlite":
         parts[OLDER_CELERY_PART] = of_celery
     return {part: tests for part, tests in parts.items() if tests}
+
+
+def list_files(arguments):
+    """Return the test files that a part's paths and --ignore options select."""
+    ignored, files = [], []
+    for argument in arguments:
+        if argument.startswith("--ignore="):
+            ignored.append(argument.removeprefix("--ignore="))
+        elif (path := bootstrap.ROOT / argument).is_dir():
+            found = sorted(path.rglob("test_*.py"))
+            files += [str(file.relative_to(bootstrap.ROOT)) for file in found]
+        else:
+            files.append(argument)
+    return [file for file in files if not file.startswith(tuple(ignored))]
 
 
 def _without(tests, *ignored):

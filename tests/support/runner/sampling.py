@@ -1,60 +1,113 @@
-"""Choose the test files of `--sample`, which keeps CI within its 15 minutes.
+"""A pytest plugin that selects the tests of `--sample`, which keeps CI within 15 minutes.
 
-Every sample has the core. Each other file of the default run is in exactly one sample.
+Every sample has the core. Any other test of the default run is in every fourth sample.
+The rest is in one sample each: slow tests, and tests on a database or Python that the
+default run doesn't use for them. Only the long trials are left to `--matrix`.
 """
 
+import functools
+import re
 import zlib
 
-from example_project import bootstrap
 from tests.support.runner import matrix
 
-SAMPLES = [1, 2, 3]
-# The path prefixes of the core: leases, dedup ids, races, processes, upgrades and packaging.
-CORE_TESTS = (
-    matrix.FUNCTION_TESTS,
-    matrix.RACE_TESTS,
-    matrix.RELEASED_TESTS,
-    "tests/unit",
-    "tests/celery/run/test_running.py",
-    "tests/crash/test_demo.py",
-    "tests/crash/test_sigkill.py",
-    "tests/database/jobs/leases/test_claim.py",
-    "tests/database/jobs/dispatch/test_dedup_",
-    "tests/database/jobs/dispatch/test_dispatch.py",
-    "tests/database/jobs/leases/test_lease_",
-    "tests/database/worker/supervisor/test_lease_keeper.py",
-    "tests/database/migrations/test_migrations.py",
-    "tests/database/jobs/leases/test_settle.py",
-    "tests/model/test_examples.py",
-    "tests/programs/test_examples.py",
-)
+SAMPLES = range(1, 33)
+DEFAULT_RUN_PERIOD = 4
+# A target is a database with the newest Python and Django, or one of these two, which
+# use the oldest.
+OLDEST, PSYCOPG2 = "oldest", matrix.PSYCOPG2_PART
+TARGETS = [*matrix.DATABASES, OLDEST, PSYCOPG2]
+
+# The core, as prefixes of test ids. README's "What it promises" runs on every target.
+PROMISES = [
+    # A committed job runs at least once.
+    "concurrency/jobs/leases/test_claim.py",
+    "crash/test_sigkill.py::test_job_of_killed_worker_is_recovered",
+    # A worker that has lost its lease can't write.
+    "concurrency/jobs/leases/test_lease_renew.py",
+    "concurrency/jobs/leases/test_settle.py",
+    "crash/test_frozen.py::test_resumed_worker_discards_stale_outcome",
+    # A crash isn't an attempt, but a job that keeps crashing fails.
+    "crash/test_poison.py::test_only_the_job_that_kills_its_process_fails",
+    # A dedup id belongs to one job.
+    "concurrency/jobs/dispatch/test_dedup.py::test_concurrent_",
+    "concurrency/jobs/dispatch/test_dedup.py::test_dispatch_waits_for_uncommitted",
+    # An atomic task commits with its job.
+    "crash/test_sigkill.py::test_killed_atomic_task_is_rolled_back",
+]
+# README's "What it does", by the examples of each guide, and its quick start.
+FEATURES = ["manual/", "celery/test_docs.py", "crash/test_readme.py"]
+UPGRADE = ["crash/test_released.py::test_old_rows_survive_upgrade"]
+CORE_TESTS = {
+    "sqlite": [
+        *PROMISES,
+        *FEATURES,
+        *UPGRADE,
+        "crash/test_demo.py::test_demo_prints_expected_counts",
+        "model/test_examples.py",
+        "released/",
+        "unit/repository/",
+        "unit/support/test_command.py",
+        "unit/support/test_sampling.py",
+    ],
+    "postgres": [*PROMISES, *UPGRADE, "crash/test_released.py::TestLongWork"],
+    "mysql": [*PROMISES, *UPGRADE],
+    "mariadb-11.8": [*PROMISES, *UPGRADE],
+    OLDEST: [
+        *PROMISES,
+        *FEATURES,
+        "admin/test_admin.py",
+        "database/backend/test_backend_backport.py",
+        "database/private_api/",
+    ],
+    PSYCOPG2: [*PROMISES],
+}
+# Tests that take minutes, or need programs that only `--matrix` installs.
+LONG_TRIALS = [
+    "crash/test_atomic_steps.py::test_kills[acredit_accounts-1000]",
+    "crash/test_atomic_steps.py::test_kills[credit_accounts-1000]",
+    "crash/test_benchmarks.py",
+    "crash/test_group_replication.py",
+    "crash/test_other_apps.py",
+]
 
 
-def sample_parts(parts, database, sample):
-    """Return `parts` with only the files of this sample, and without the empty parts."""
-    # The offset spreads a file's runs on different databases over the samples.
-    offset = matrix.DATABASES.index(database) if database in matrix.DATABASES else 0
+def is_in_sample(test_id, *, is_slow, target, sample):
+    """Return whether this sample runs a test on `target`."""
+    name = test_id.removeprefix("tests/")
+    if name.startswith(tuple(LONG_TRIALS)):
+        return False
+    if name.startswith(tuple(CORE_TESTS[target])) and not is_slow:
+        return True
+    is_default = not is_slow and test_id.partition("::")[0] in _default_files(target)
+    period = DEFAULT_RUN_PERIOD if is_default else len(SAMPLES)
+    if test_id.startswith(matrix.FUNCTION_TESTS):
+        # Cases that differ only in their function share a worker, so keep them together.
+        name = re.sub(r"\[\w+", "", name)
+    # The offset spreads a test's runs on different targets over the samples.
+    return (zlib.crc32(name.encode()) + TARGETS.index(target) - sample) % period == 0
 
-    def is_sampled(file):
-        index = (zlib.crc32(file.encode()) + offset) % len(SAMPLES)
-        return file.startswith(CORE_TESTS) or SAMPLES[index] == sample
 
-    return {
-        part: files
-        for part, arguments in parts.items()
-        if (files := list(filter(is_sampled, list_files(arguments))))
-    }
+@functools.cache
+def _default_files(target):
+    parts = matrix.default_parts(target) if target in matrix.DATABASES else {}
+    return {file for tests in parts.values() for file in matrix.list_files(tests)}
 
 
-def list_files(arguments):
-    """Return the test files that a part's paths and --ignore options select."""
-    ignored, files = [], []
-    for argument in arguments:
-        if argument.startswith("--ignore="):
-            ignored.append(argument.removeprefix("--ignore="))
-        elif (path := bootstrap.ROOT / argument).is_dir():
-            found = sorted(path.rglob("test_*.py"))
-            files += [str(file.relative_to(bootstrap.ROOT)) for file in found]
-        else:
-            files.append(argument)
-    return [file for file in files if not file.startswith(tuple(ignored))]
+def pytest_addoption(parser):
+    parser.addoption("--sample", type=int, choices=SAMPLES)
+    parser.addoption("--sample-target", choices=TARGETS)
+
+
+def pytest_collection_modifyitems(config, items):
+    selected, deselected = [], []
+    for item in items:
+        is_selected = is_in_sample(
+            item.nodeid,
+            is_slow=item.get_closest_marker("slow") is not None,
+            target=config.option.sample_target,
+            sample=config.option.sample,
+        )
+        (selected if is_selected else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected

@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from xml.etree import ElementTree
 
 from example_project import bootstrap
 
@@ -146,6 +147,22 @@ class Runner:
         run.seconds = time.monotonic() - started
         run.finish(process.returncode)
         self.on_finished(run)
+
+
+def list_tests_skipped_everywhere(reports):
+    """Return the tests and modules that are skipped in every JUnit report that has them."""
+    skipped, executed = set(), set()
+    for report in reports:
+        for case in ElementTree.parse(report).iter("testcase"):
+            # A skipped module is a case whose name is the module's, without a classname.
+            parents = [part for part in case.get("classname").split(".") if part]
+            path = [*parents, case.get("name")]
+            skip = case.find("skipped")
+            if skip is None or skip.get("type") == "pytest.xfail":
+                executed.update(".".join(path[: end + 1]) for end in range(len(path)))
+            else:
+                skipped.add(".".join(path))
+    return sorted(skipped - executed)
 
 
 def parse_counts(output):

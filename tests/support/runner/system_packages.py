@@ -124,14 +124,8 @@ def ensure_promtool(*, install=True):
         raise ServerMissing("promtool is not installed")
 
 
-def find_interpreter(series, *, install=True, required=False):
-    """Return the Interpreter for a Python version such as "3.13", or None if there is none.
-
-    If `install` is true, micromamba installs one into a private directory when that
-    version is `required` but missing, or when the installed one is unoptimized. An
-    unoptimized Python makes the tests 50% slower, whereas the installation takes
-    seconds.
-    """
+def find_interpreter(series):
+    """Return the fastest Interpreter for a Python version such as "3.13", or None."""
     private = server_programs.install_dir(f"python-{series}")
     candidates = [
         sys.executable,
@@ -144,23 +138,49 @@ def find_interpreter(series, *, install=True, required=False):
     ]
     # pyenv has a shim for every installed version, but only those of the selected versions work.
     matching = [python for python in inspected if python and python.series == series]
-    optimized = [python for python in matching if not python.is_slow]
-    if optimized:
-        return optimized[0]
-    if install and (matching or required) and shutil.which("micromamba"):
-        with contextlib.suppress(CannotInstall):
-            install_from_conda(f"python={series}", private)
-            return _inspect_interpreter(private / "bin" / "python")
-    return matching[0] if matching else None
+    return min(matching, key=lambda python: python.is_slow, default=None)
+
+
+def should_install_interpreter(found):
+    """Return whether micromamba can improve on the result of find_interpreter().
+
+    An unoptimized Python makes the tests 50% slower, whereas the installation takes
+    seconds.
+    """
+    return (not found or found.is_slow) and bool(shutil.which("micromamba"))
+
+
+def install_interpreter(series):
+    """Try to install a Python into a private directory, and return find_interpreter()."""
+    with contextlib.suppress(CannotInstall):
+        directory = server_programs.install_dir(f"python-{series}")
+        install_from_conda(f"python={series}", directory)
+    return find_interpreter(series)
+
+
+def is_missing(ensure):
+    """Return whether one of the ensure_*() functions would have to install its program."""
+    try:
+        ensure(install=False)
+    except ServerMissing:
+        return True
+    return False
 
 
 def current_interpreter():
     return Interpreter(sys.executable, tuple(sys.version_info[:3]))
 
 
-def prepare_mysqlclient(python):
+def prepare_mysqlclient(python, *, install=True):
     """Install the system packages that pip needs to build mysqlclient, or raise CannotInstall."""
     purpose = f"build mysqlclient for Python {python.series}"
+    if missing := list_missing_build_packages(python):
+        if not install:
+            raise CannotInstall(f"{' '.join(missing)} is needed to {purpose}")
+        bootstrap.apt_install(missing, purpose)
+
+
+def list_missing_build_packages(python):
     missing = []
     if not shutil.which("gcc") and not shutil.which("cc"):
         missing += ["gcc", "libc6-dev"]
@@ -170,8 +190,7 @@ def prepare_mysqlclient(python):
         missing.append("libmariadb-dev")
     if not _has_headers(python):
         missing.append(f"python{python.series}-dev")
-    if missing:
-        bootstrap.apt_install(missing, purpose)
+    return missing
 
 
 def _install_server(name):

@@ -1,12 +1,18 @@
 """The options of `python3 -m tests`."""
 
+import os
+import re
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
 
+from example_project import bootstrap
 from tests.__main__ import DATABASES, Session, parse
+from tests.support.databases.server_programs import ServerMissing
 from tests.support.processes import ROOT
-from tests.support.runner import matrix, sampling
+from tests.support.runner import matrix, suite_runs, system_packages
 from tests.support.runner.system_packages import Interpreter
 
 
@@ -23,7 +29,7 @@ def count_runs_per_file(parts):
     for part, arguments in parts.items():
         if part == matrix.OLDER_CELERY_PART:
             continue  # This part repeats another one.
-        counts.update(sampling.list_files(arguments))
+        counts.update(matrix.list_files(arguments))
     return counts
 
 
@@ -45,8 +51,7 @@ def test_every_file_is_run_once():
     with_a_server = {file for file in FILES if not file.startswith(SERVERLESS_DIRS)}
     for database in matrix.NEWEST_SERVERS:
         parts = matrix.full_matrix_parts(database, is_newest=True, is_oldest=False)
-        elsewhere = [] if database.startswith("postgres") else matrix.PROCESS_TESTS
-        assert count_runs_per_file(parts) == Counter(with_a_server - {*elsewhere})
+        assert count_runs_per_file(parts) == Counter(with_a_server)
 
 
 def test_files_left_to_the_matrix_run_on_another_server():
@@ -94,8 +99,8 @@ def create_session(arguments, *minor_versions):
     session = Session(parse(list(arguments)))
     for minor in minor_versions:
         python = Interpreter("python", (3, minor, 0), has_mimalloc=minor >= 13)
-        session.interpreters[python.series] = python
-        session.venv_pythons[python.series] = python.path
+        session.installer.interpreters[python.series] = python
+        session.installer.venv_pythons[python.series] = python.path
     return session
 
 
@@ -149,7 +154,7 @@ def test_slow_tests_run_in_the_matrix_and_when_chosen(arguments, skips_slow):
 def test_only_the_chosen_tests_run():
     path = "tests/unit/support/test_command.py"
     names = planned_run_names("--db", "mysql-8.4", "--", path, "-x")
-    assert names == ["3.13 6.1 mysql-8.4 chosen", "3.11 5.2 mysql-8.4 chosen"]
+    assert names == ["3.11 5.2 mysql-8.4 chosen", "3.13 6.1 mysql-8.4 chosen"]
 
 
 def planned_runs(*arguments):
@@ -177,26 +182,71 @@ def test_celery_tests_run_with_their_settings_on_every_database(arguments):
         assert (matrix.OLDER_CELERY_PART in path) == (key == older)
 
 
-@pytest.mark.parametrize("database", DATABASES)
-def test_core_is_in_every_sample_and_each_other_file_in_one(database):
-    counts = Counter(
-        word
-        for sample in sampling.SAMPLES
-        for (_, part), run in planned_runs(
-            "--checks", f"--db={database}", f"--sample={sample}"
-        ).items()
-        for word in run.command
-        if word in FILES and part != matrix.OLDER_CELERY_PART
+@pytest.mark.parametrize("flag", ["--matrix", "--sample=1"])
+def test_oldest_python_runs_postgres_with_psycopg2(flag):
+    session = create_session([flag], 11, 13)
+    session.plan({})
+    [run] = [run for run in session.runs if "LEASEQUEUE_TEST_DRIVER" in run.environment]
+    assert run.name.startswith("3.11 5.2 postgres")
+
+
+def test_sample_requires_the_oldest_python(monkeypatch):
+    installed = {"3.13": Interpreter("python", (3, 13, 0))}
+    monkeypatch.setattr(system_packages, "find_interpreter", installed.get)
+    session = Session(parse(["--sample=1", "--require-all", "--no-install"]))
+    session.installer.find_pythons()
+    session.installer.install_pythons()
+    assert session.installer.interpreters == installed
+    assert [message.partition(":")[0] for message in session.failures] == [
+        "Python 3.11"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "programs"),
+    [
+        ([], {"postgres", "mysql", "mariadb-11.8"}),
+        (["--matrix"], {*matrix.NEWEST_SERVERS, *matrix.OLDER_SERVERS}),
+        (["--db=mariadb"], {"mariadb"}),
+        (["--db=sqlite"], set()),
+        (["--no-install"], set()),
+    ],
+)
+def test_installs_are_announced_first(
+    arguments, programs, monkeypatch, tmp_path, capsys
+):
+    def ensure_server(name, *, install):
+        assert not install
+        raise ServerMissing
+
+    monkeypatch.setattr(system_packages, "ensure_server", ensure_server)
+    monkeypatch.setattr(bootstrap, "VENV_DIR", tmp_path)
+    assert Session(parse([*arguments, "--dry-run"])).main() == 0
+    output = capsys.readouterr().out
+    names = re.findall(r"^  ((?:postgres|mysql|mariadb)[-.\d]*) ", output, re.M)
+    assert set(names) == programs
+    total, *sizes = map(int, re.findall(r"(\d+) MB", output.replace(",", "")))
+    assert total == sum(sizes) > 0
+    assert not list(tmp_path.iterdir())
+
+
+def test_matrix_fails_for_a_test_that_every_run_skips(monkeypatch, tmp_path):
+    (tmp_path / "test_never.py").write_text("import pytest; pytest.importorskip('no')")
+    (tmp_path / "test_some.py").write_text(
+        "import os, pytest\n"
+        "if os.environ['RUN'] == 'a': pytest.skip(allow_module_level=True)\n"
+        "def test_once(): os.environ['RUN'] == 'b' and pytest.skip()\n"
+        "def test_never(): pytest.skip()\n"
     )
-    assert counts == {
-        file: len(sampling.SAMPLES) if file.startswith(sampling.CORE_TESTS) else 1
-        for file in count_runs_per_file(matrix.default_parts(database))
-    }
-
-
-def test_core_names_existing_files():
-    for prefix in sampling.CORE_TESTS:
-        assert any(file.startswith(prefix) for file in FILES), prefix
+    for run in "abc":
+        command = [sys.executable, "-m", "pytest", f"--junitxml={run}.xml"]
+        env = {**os.environ, "RUN": run, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        subprocess.run(command, cwd=tmp_path, env=env)
+    monkeypatch.setattr(suite_runs, "RESULTS_DIR", tmp_path)
+    session = Session(parse(["--matrix", "--require-all"]))
+    session.check_that_every_test_ran()
+    names = [message.split()[-1] for message in session.failures]
+    assert names == ["test_never", "test_some.test_never"]
 
 
 def test_chosen_celery_tests_run_apart_from_the_others():

@@ -1,0 +1,52 @@
+"""Tell the user what the test command is about to install, and how large that is."""
+
+from example_project import bootstrap
+from tests.support.databases import server_programs
+
+# Approximate sizes on disk, in megabytes. Those of apt-get include all dependencies
+# that a minimal Debian lacks.
+SYSTEM_MEGABYTES = {
+    "chromium": 830,
+    "mariadb": 70,
+    "mysqlclient's build tools": 300,
+    "pgbouncer": 80,
+    "postgres": 340,
+    "python3-venv": 5,
+}
+PRIVATE_MEGABYTES = {
+    "galera": 60,
+    "mariadb-10.11": 90,
+    "mariadb-11.8": 90,
+    "mysql": 410,
+    "mysql-8.4": 410,
+    "mysql-9": 410,
+    "postgres-15": 160,
+    "postgres-18": 160,
+    "promtool": 50,
+    "python": 150,
+}
+# The environments of the tests include their share of the bytecode cache.
+VENV_MEGABYTES = {"celery packages": 30, "matrix packages": 1100, "test packages": 450}
+
+
+def describe(installs):
+    """Return the announcement of `installs`, which are names such as "python (3.11)"."""
+    places = {
+        "on the system, with apt-get": SYSTEM_MEGABYTES,
+        f"in {server_programs.install_dir('')}": PRIVATE_MEGABYTES,
+        f"in {bootstrap.VENV_DIR}": VENV_MEGABYTES,
+    }
+    known = {
+        kind: (size, place)
+        for place, sizes in places.items()
+        for kind, size in sizes.items()
+    }
+    rows = [(name, *known[name.partition(" (")[0]]) for name in installs]
+    return "\n".join(
+        [
+            f"The tests install about {sum(size for _, size, _ in rows):,} MB:",
+            *(f"  {name:<32}{size:>6,} MB  {place}" for name, size, place in rows),
+            "With --db sqlite, they need no server. With --no-install, they skip the "
+            "programs that are missing.",
+        ]
+    )
