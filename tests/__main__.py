@@ -111,6 +111,7 @@ class Session:
         with self.progress_reporting(started):
             self.installer.install_pythons()
             self.installer.prepare_drivers()
+            # List these now, because start_servers() drops the missing databases.
             requirements = {
                 series: self.installer.list_requirements(series)
                 for series in self.installer.interpreters

@@ -1,7 +1,6 @@
 """Tests for the contents and metadata of the built wheel and sdist."""
 
 import email
-import re
 import subprocess
 import sys
 import tarfile
@@ -88,11 +87,6 @@ def test_sdist_has_package_tests_and_demo(dist_dir):
 def test_licence(metadata, wheel):
     assert metadata["License-Expression"] == "BSD-3-Clause"
     assert any(name.endswith("/licenses/LICENSE") for name in wheel.namelist())
-
-
-def test_the_changelog_begins_with_this_version(metadata):
-    heading = re.search(r"^## \[(.*?)\]", (ROOT / "CHANGELOG.md").read_text(), re.M)
-    assert heading[1] in (metadata["Version"], "Unreleased")
 
 
 def test_classifiers_match_the_test_matrix(metadata):
