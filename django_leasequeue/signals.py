@@ -14,7 +14,8 @@ job_started = Signal()
 # process of the same worker does.
 job_settled = Signal()
 # sender: Job; kwargs: jobs (a list of the new jobs), dispatched_by, using. Sent once
-# per dispatch or batch, in the caller's thread, after the commit.
+# per dispatch or batch, in the caller's thread, after the commit. With autocommit off
+# it is sent before the commit, because on_commit() isn't available.
 job_dispatched = Signal()
 # sender: Worker; kwargs: worker (its name), using. Each process that runs jobs sends
 # worker_started before it claims its first job, and worker_stopped after it stores its

@@ -197,6 +197,9 @@ class JobQuerySet(WorkerQuerySetMethods):
 
         `specs`: JobSpec objects, as created by `task.spec(...)`. Returns one Dispatch per spec,
         in order, as if they were dispatched one by one. Raises what dispatch() raises.
+
+        A large batch is fastest if consecutive specs have the same task and options, so call
+        `using()` once, outside your loop.
         """
         spec_list, batch = prepare_batch(specs)
         rows = self._get_dispatch_queryset(

@@ -457,11 +457,14 @@ class Job(models.Model):
         """Send the value that `context.wait_for(name)` returns in this job's task.
 
         The job needn't be waiting yet. The signal is part of the current transaction, which
-        keeps the job's row locked until it ends.
+        keeps the job's row locked until it ends. A running job can't renew its lease meanwhile.
+        On MySQL and MariaDB at REPEATABLE READ, the lock can also delay other jobs' steps.
+
+        `value` may contain JSON values, UUIDs, decimals and times, up to MAX_RESULT_BYTES.
 
         Returns False and changes nothing if the job already has a signal with this name,
-        otherwise True. Raises SignalRefused if the job has finished or is gone, or if its
-        wait has timed out. Raises TypeError or ValueError for an invalid name, or a value
+        otherwise True. Raises SignalRefused if the job has finished, has expired or is
+        gone. Raises TypeError or ValueError for an invalid name, or a value
         that can't be stored. Refreshes the instance if the row still exists.
         """
         rows = self._get_write_queryset()

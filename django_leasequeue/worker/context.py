@@ -326,6 +326,7 @@ class JobContext(DjangoContext):
         Return whether the block is open. This call doesn't wait for the task, and the
         exception is dropped if the block ends first. Raises TypeError unless
         `exception_class` is an exception class that can be called without arguments.
+        After several calls, the task gets one exception for each, in order.
         """
         is_class = isinstance(exception_class, type)
         error = exception_class() if is_class else None
@@ -440,7 +441,8 @@ class JobContext(DjangoContext):
 
         If the job runs again after a retry or a lost worker, a recorded step returns its stored
         result without calling the function. Names must be unique within the job, including nested
-        steps. See docs/steps.md.
+        steps, and have 1 to 255 characters. Avoid the prefixes "sleep:", "loop:" and "signal:",
+        under which sleeps, loops and signals are recorded. See docs/steps.md.
 
         If the function raises, the exception propagates. If the task catches it and moves on,
         later runs get the same exception. A result that is too large or of an unsupported type
@@ -509,6 +511,11 @@ class JobContext(DjangoContext):
         that many rows. Before a shutdown or a timeout, the loop raises JobSuspended between two
         items, and the job is released. See docs/long_work.md.
 
+        Once a step is recorded for a row, a later run finishes that row even if it no longer
+        matches the queryset. After `break` or `return`, later runs enter only the item at which
+        the task left, so that its variables are set again. But if the task breaks and then
+        raises an exception such as Snooze, the next run continues the loop.
+
         Raises TypeError or ValueError for items without a stable order. Can also raise
         StepRefused and the exceptions of check().
         """
@@ -553,6 +560,9 @@ class JobContext(DjangoContext):
         Until then, this raises JobSuspended, which ends the run and uses no attempt. The next
         run calls the task from its start, so put earlier side effects in steps. Can also raise
         StepRefused and the exceptions of check(). See docs/long_work.md.
+
+        The first run to reach the sleep stores its end, and later runs ignore `duration`.
+        A sleep with a past time or a negative duration ends at once.
         """
         on_demand.runner.check_not_in_event_loop("sleep", "await context.asleep(...)")
         self._wait(on_demand.waits.Wait(StepKind.SLEEP, name, duration))
