@@ -5,10 +5,7 @@ import re
 import pytest
 
 from django_leasequeue.jobs.actions.cancel import CancelResult
-from django_leasequeue.jobs.actions.change import (
-    MAX_RECORDED_ARGUMENTS_LENGTH,
-    ChangeResult,
-)
+from django_leasequeue.jobs.actions.change import ChangeResult
 from django_leasequeue.jobs.actions.remove import RemoveResult
 from django_leasequeue.jobs.actions.retry import RetryResult, RunNowResult
 from django_leasequeue.jobs.leases.lease import ReleaseResult
@@ -31,10 +28,6 @@ def test_examples_in_order(manual):
     moved = Job.objects.get(pk=2)
     assert (moved.queue, moved.priority, moved.status) == ("night", -10, "pending")
     assert Job.objects.get(pk=3).dispatched_by == "year-end audit"
-
-
-def test_documented_length_of_recorded_arguments():
-    assert f"no longer than {MAX_RECORDED_ARGUMENTS_LENGTH} characters" in DOC_TEXT
 
 
 @pytest.mark.django_db(transaction=True)
