@@ -234,6 +234,7 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
     - `overlap`: "skip" (default) creates no job while the previous one is unfinished; "allow"
       creates it anyway.
     - `starts`, `ends`: aware datetimes that bound the scheduled times; `ends` is exclusive.
+      In `@task(schedule=...)`, `starts=timezone.now()` means when the schedule is first stored.
     - `limit`: the maximum total number of jobs.
 
     Raises TypeError or ValueError for invalid values.
