@@ -406,7 +406,7 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
     """
     entry, times = build_repeated_error_entry(job, error)
     entry["message"] += (
-        " A worker keeps running the code that it started with: restart it after a deploy."
+        " The worker may be running old code: restart it after a deploy."
     )
     if times < MAX_UNKNOWN_TASK_TRIES:
         return RetryLater(UNKNOWN_TASK_RETRY_DELAY, entry, counted=False)
