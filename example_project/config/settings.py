@@ -22,7 +22,7 @@ DATABASES = {
         "NAME": os.environ.get("SHOP_DATABASE", BASE_DIR / "shop.sqlite3"),
         "OPTIONS": {
             # In WAL mode, readers and the writer don't block each other.
-            "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL",
+            "init_command": "PRAGMA journal_mode=WAL",
             # Take the write lock when a transaction begins. A transaction that reads
             # first and writes later fails immediately if another one has written in
             # between.

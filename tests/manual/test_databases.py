@@ -20,6 +20,8 @@ def test_sqlite_options(tmp_path):
     connection = ConnectionHandler({"default": entry})["default"]
     with closing(connection), connection.cursor() as cursor:
         assert cursor.execute("PRAGMA journal_mode").fetchone() == ("wal",)
+        # 2 is FULL. With less, a power loss can undo committed jobs.
+        assert cursor.execute("PRAGMA synchronous").fetchone() == (2,)
         assert connection.transaction_mode == "IMMEDIATE"
 
 
