@@ -1,6 +1,7 @@
 """Settings of the test project for all databases, controlled by environment variables.
 
 - LEASEQUEUE_TEST_DB: sqlite (default), postgres, mariadb or mysql.
+- LEASEQUEUE_TEST_DRIVER: psycopg (default) or psycopg2, for PostgreSQL.
 - LEASEQUEUE_TEST_*_URL: the server's URL, as printed by `python -m
   tests.support.databases.servers`.
 - LEASEQUEUE_TEST_RUN: a part of the database names that is unique to each pytest
@@ -18,6 +19,7 @@
 import gc
 import json
 import os
+import sys
 import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -36,6 +38,12 @@ ENGINES = {
     "mysql": "django.db.backends.mysql",
 }
 DATABASE = os.environ.get("LEASEQUEUE_TEST_DB", "sqlite")
+USES_PSYCOPG2 = (
+    DATABASE == "postgres" and os.environ.get("LEASEQUEUE_TEST_DRIVER") == "psycopg2"
+)
+if USES_PSYCOPG2:
+    # Django uses psycopg2 only if psycopg can't be imported.
+    sys.modules.update(dict.fromkeys(["psycopg", "psycopg_pool"]))
 RUN = os.environ.get("LEASEQUEUE_TEST_RUN") or str(os.getpid())
 SQLITE_FOLDER = Path(tempfile.gettempdir()) / f"leasequeue-tests-{RUN}"
 SQLITE_OPTIONS = {

@@ -234,39 +234,44 @@ def append_comment(execute, sql, params, many, context):
 
 def deadlock_error(using="default"):
     """Return this database's error for a deadlock, or on SQLite for a locked database."""
-    return _build_operational_error(
-        using, 1213, "DeadlockDetected", "database is locked"
-    )
+    return _build_operational_error(using, 1213, "40P01", "database is locked")
 
 
 def lock_timeout_error(using="default"):
     """Return this database's error for a lock wait timeout."""
-    return _build_operational_error(
-        using, 1205, "LockNotAvailable", "database table is locked"
-    )
+    return _build_operational_error(using, 1205, "55P03", "database table is locked")
 
 
 def connection_lost_error(using="default"):
     """Return this database's error for a connection that was lost during a statement."""
-    return _build_operational_error(using, 2013, "OperationalError", "disk I/O error")
+    return _build_operational_error(using, 2013, None, "disk I/O error")
 
 
 def read_only_error(using="default"):
     """Return this database's error for a write while it is read-only."""
     readonly = "attempt to write a readonly database"
-    return _build_operational_error(using, 1290, "ReadOnlySqlTransaction", readonly)
+    return _build_operational_error(using, 1290, "25006", readonly)
 
 
 def _build_operational_error(using, mysql, postgres, sqlite):
-    """Build an OperationalError from a MySQL code, a psycopg class name or an SQLite message."""
+    """Build an OperationalError from a MySQL code, an SQLSTATE or an SQLite message."""
     vendor = connections[using].vendor
     if vendor == "mysql":
         return OperationalError(mysql, "as the test asked")
     error = OperationalError(sqlite)
     if vendor == "postgresql":
-        import psycopg.errors
+        error.__cause__ = build_psycopg_error(postgres)
+    return error
 
-        error.__cause__ = getattr(psycopg.errors, postgres)("as the test asked")
+
+def build_psycopg_error(sqlstate):
+    """Build the PostgreSQL driver's error for an SQLSTATE, or for a broken socket if it is None."""
+    from django.db.backends.postgresql.psycopg_any import errors, is_psycopg3
+
+    error_class = errors.lookup(sqlstate) if sqlstate else errors.OperationalError
+    error = error_class("as the test asked")
+    if not is_psycopg3:
+        error.__setstate__({"pgcode": sqlstate})  # The attribute is read-only.
     return error
 
 

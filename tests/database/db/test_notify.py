@@ -21,6 +21,7 @@ from django_leasequeue.worker.connections.statement_timeout import StatementTime
 from django_leasequeue.worker.wakeups import idle
 from django_leasequeue.worker.wakeups.idle import NotificationSleep, NotifyListenerState
 from django_leasequeue.worker.wakeups.sleeping import FALLBACK_POLL_SECONDS, Wakeup
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import claim
 from tests.support.notify_listeners import (
@@ -31,7 +32,7 @@ from tests.support.notify_listeners import (
 from tests.support.workers import options
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), skip_with_psycopg2]
 # Longer than any test's timeout, so a sleep of this length only returns if it is interrupted.
 FOREVER_SECONDS = 10 * DEADLINE
 

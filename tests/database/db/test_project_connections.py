@@ -11,6 +11,7 @@ from django_leasequeue import db
 from django_leasequeue.db.transactions import has_open_transaction
 from django_leasequeue.models import Job
 from tests.support import tour
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.job_rows import (
     append_comment,
     capture_statements,
@@ -115,6 +116,7 @@ def test_lock_timeout_is_set_and_restored_under_a_wrapper(wrapper):
 
 @on_postgres
 @pytest.mark.parametrize("threshold", [pytest.param(None, marks=pytest.mark.slow), 0])
+@skip_with_psycopg2
 def test_server_side_binding(admin_client, threshold):
     with override_connection_options(
         server_side_binding=True, prepare_threshold=threshold

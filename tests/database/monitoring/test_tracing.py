@@ -10,7 +10,6 @@ from django.db import connection
 from django.http import HttpResponse
 from django.urls import path
 from opentelemetry.instrumentation.django import DjangoInstrumentor
-from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -21,6 +20,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import tracing
 from tests import tasks
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import temporary_task
 
@@ -60,7 +60,10 @@ def drain():
 
 
 @pytest.mark.urls(__name__)
+@skip_with_psycopg2
 def test_one_trace_from_the_request_to_the_task(provider, spans, client, settings):
+    from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
+
     settings.MIDDLEWARE = []
     instrumentors = DjangoInstrumentor(), PsycopgInstrumentor()
     connection.close()

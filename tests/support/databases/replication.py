@@ -2,7 +2,7 @@
 
 import contextlib
 
-import psycopg
+from django.db.backends.postgresql.base import Database
 
 from tests.support.databases import server_programs, servers
 from tests.support.databases.proxy import Proxy
@@ -89,7 +89,9 @@ def run_replicated_pair():
 
 def query(server, sql):
     """Run a statement directly on `server`, and return its first value, if any."""
-    with psycopg.connect(f"{server.url}/postgres", autocommit=True) as connection:
-        cursor = connection.execute(sql)
+    with contextlib.closing(Database.connect(f"{server.url}/postgres")) as connection:
+        connection.autocommit = True
+        cursor = connection.cursor()
+        cursor.execute(sql)
         row = cursor.fetchone() if cursor.description else None
         return row and row[0]

@@ -43,6 +43,11 @@ async def announce_then_wait_async(path, label=""):
 
 
 @task
+def get_driver_name():
+    return connections["default"].Database.__name__
+
+
+@task
 def get_gc_thresholds():
     return list(gc.get_threshold())
 

@@ -30,9 +30,11 @@ from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect
 from tests.support import documents
 from tests.support.callers import caller
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
+    build_psycopg_error,
     capture_statements,
     claim,
     connection_lost_error,
@@ -180,12 +182,12 @@ def test_autocommit_turned_off(dispatch):
 
 # --- Injected transient errors
 
-# How each database reports each error: a MySQL error number, a psycopg class name, or a
+# How each database reports each error: a MySQL error number, an SQLSTATE, or a
 # SQLite message.
 TRANSIENT_ERRORS = {
-    "deadlock": {"postgres": "DeadlockDetected", "mysql": 1213, "mariadb": 1213},
-    "lock wait": {"postgres": "LockNotAvailable", "mysql": 1205, "mariadb": 1205},
-    "serialization": {"postgres": "SerializationFailure", "mariadb": 1020},
+    "deadlock": {"postgres": "40P01", "mysql": 1213, "mariadb": 1213},
+    "lock wait": {"postgres": "55P03", "mysql": 1205, "mariadb": 1205},
+    "serialization": {"postgres": "40001", "mariadb": 1020},
     "locked file": {"sqlite": "database is locked"},
 }
 # The exception raised inside the caller's transaction. Outside a transaction, the
@@ -215,9 +217,7 @@ def build_error(error_name):
         return OperationalError(code, "as the test asked")
     error = OperationalError(code)
     if DATABASE == "postgres":
-        import psycopg.errors
-
-        error.__cause__ = getattr(psycopg.errors, code)("as the test asked")
+        error.__cause__ = build_psycopg_error(code)
     return error
 
 
@@ -245,20 +245,11 @@ def test_documented_transient_errors_match():
         shown[error_name] = (code[1].strip('"') if code else "", inside)
     assert shown == {
         error_name: (
-            documented_code(error_name),
+            str(TRANSIENT_ERRORS[error_name].get(DATABASE, "")),
             RAISED_IN_TRANSACTION[error_name].__name__,
         )
         for error_name in TRANSIENT_ERRORS
     }
-
-
-def documented_code(error_name):
-    code = TRANSIENT_ERRORS[error_name].get(DATABASE, "")
-    if DATABASE == "postgres" and code:
-        import psycopg.errors
-
-        return getattr(psycopg.errors, code).sqlstate
-    return str(code)
 
 
 @single_and_batch
@@ -564,6 +555,7 @@ def test_shorter_project_lock_timeout_is_respected():
     "options", [{}, {"prepare_threshold": 1}, {"prepare_threshold": 0}]
 )
 @single_and_batch
+@skip_with_psycopg2
 def test_server_side_binding(dispatch, options):
     """Dedup works with OPTIONS["server_side_binding"], including prepared statements."""
     with override_connection_options(server_side_binding=True, **options):
