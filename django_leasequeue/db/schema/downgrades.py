@@ -59,5 +59,7 @@ class _RefuseIfAppsHaveRows(Operation):
                 f"{', '.join(map(str, reversed(self.migrations)))}. To keep your data, make "
                 "their `dependencies` name a migration of 'leasequeue' that stays applied; "
                 "'0001_initial' is enough for a foreign key to Job. To reverse them on "
-                "purpose, first run 'manage.py migrate APP MIGRATION' for their own app."
+                "purpose, first run 'manage.py migrate APP MIGRATION' for their own app. "
+                "To remove the queue and keep your data, see 'Removing the app' on the "
+                "manual's page 'Upgrading'."
             )
