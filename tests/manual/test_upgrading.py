@@ -5,7 +5,7 @@ from tests.support.factories import JobFactory
 
 
 def test_renamed_task_runs_waiting_job(manual, mailoutbox):
-    manual("upgrading.md").run()
+    manual("upgrading.md").run("Changing your tasks")
     JobFactory(task="shop.tasks.mail_receipt", args=[42])
     run_jobs()
     [mail] = mailoutbox
