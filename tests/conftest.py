@@ -37,13 +37,28 @@ DB_MARKS_BY_DIRECTORY = {
 
 # This must run before pytest-django orders the tests by their marks.
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
+    if not config.option.markexpr:
+        deselect_slow_tests(config, items)
     for item in items:
         directory = item.path.relative_to(TESTS).parts[0]
         if directory in DB_MARKS_BY_DIRECTORY and not item.get_closest_marker(
             "django_db"
         ):
             item.add_marker(DB_MARKS_BY_DIRECTORY[directory])
+
+
+def deselect_slow_tests(config, items):
+    """Deselect the tests marked `slow`, unless the command line names their file or id."""
+    named_paths = {Path(arg.partition("::")[0]).resolve() for arg in config.args}
+    selected, deselected = [], []
+    for item in items:
+        if item.get_closest_marker("slow") and item.path.resolve() not in named_paths:
+            deselected.append(item)
+        else:
+            selected.append(item)
+    items[:] = selected
+    config.hook.pytest_deselected(items=deselected)
 
 
 @pytest.hookimpl(wrapper=True)
