@@ -63,6 +63,8 @@ class _JobTableOperation(Operation):
     """
 
     reversible = True
+    # Subclasses replace Django's property with a string.
+    migration_name_fragment: Any
     _description: str
 
     def __init__(self, model: str = "leasequeue.job") -> None:

@@ -167,9 +167,10 @@ class LeaseQueueBackend(BaseTaskBackend):
         if callable(dedup):
             dedup_result: Any = dedup(*values, **kwargs)
             dedup = dedup_result
+        queue_task: Any = SimpleNamespace(options=task_options)
         try:
             dispatch = jobs.dispatch(
-                SimpleNamespace(options=task_options),
+                queue_task,
                 values,
                 kwargs,
                 queue=task.queue_name,

@@ -662,7 +662,7 @@ if TYPE_CHECKING:
     # Type checkers can't infer the class that from_queryset() creates, so declare it
     # for them. As a side effect, they think that filter() returns a manager instead of
     # a JobQuerySet.
-    class JobManager(JobQuerySet, models.Manager["Job"]):  # type: ignore[misc]
+    class JobManager(JobQuerySet, models.Manager["Job"]):  # pyright: ignore[reportIncompatibleMethodOverride]
         """The type of `Job.objects`: a manager with the methods of JobQuerySet."""
 else:
     JobManager = models.Manager.from_queryset(JobQuerySet, "JobManager")

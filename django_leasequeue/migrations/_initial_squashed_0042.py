@@ -25,7 +25,7 @@ class Migration(LockRetryMigration):
         # Django records the last migration by this name, and apply() records the others.
         *self.earlier, last = replaced
         super().__init__(last.name, last.app_label)
-        self.operations = _squash_operations(replaced)  # type: ignore[misc]
+        self.operations = _squash_operations(replaced)
 
     def __str__(self) -> str:
         return "leasequeue.initial_squashed_0042"

@@ -22,13 +22,7 @@ from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.db import PartialIndex, PartialUnique
 from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
-from django_leasequeue.fields import (
-    ExactCharField,
-    JSONTextField,
-    TaskNameField,
-    TokenField,
-    UTCDateTimeField,
-)
+from django_leasequeue.fields import JSONTextField
 from django_leasequeue.jobs.dispatch.immediate import continue_if_immediate
 from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs, same_job_filter
 from django_leasequeue.jobs.wait import (
@@ -39,6 +33,12 @@ from django_leasequeue.jobs.wait import (
 from django_leasequeue.jobs.why.causes import Cause
 from django_leasequeue.managers import JobManager, JobQuerySet
 from django_leasequeue.managers.base import alters_data, on_demand
+from django_leasequeue.models.field_types import (
+    ExactCharField,
+    TaskNameField,
+    TokenField,
+    UTCDateTimeField,
+)
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS, get_due_time
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
 from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH

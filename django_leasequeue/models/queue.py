@@ -10,8 +10,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.fields import DATABASE_NOW, ExactCharField, UTCDateTimeField
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
+from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 from django_leasequeue.models.job import Job
 from django_leasequeue.queues import queue_pauses
 from django_leasequeue.utils.bidi import escape_bidi_controls
@@ -84,7 +85,7 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
 if TYPE_CHECKING:
 
-    class QueueManager(QueueQuerySet, models.Manager["Queue"]):  # type: ignore[misc]
+    class QueueManager(QueueQuerySet, models.Manager["Queue"]):  # pyright: ignore[reportIncompatibleMethodOverride]
         """The type of `Queue.objects`, for type checkers."""
 else:
     QueueManager = models.Manager.from_queryset(QueueQuerySet, "QueueManager")

@@ -11,14 +11,14 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.fields import (
+from django_leasequeue.fields import JSONTextField
+from django_leasequeue.managers import Dispatch, _load_deferred_fields
+from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
+from django_leasequeue.models.field_types import (
     ExactCharField,
-    JSONTextField,
     TaskNameField,
     UTCDateTimeField,
 )
-from django_leasequeue.managers import Dispatch, _load_deferred_fields
-from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
 from django_leasequeue.models.job import Job
 from django_leasequeue.private_api.querysets import (
     get_set_operation,
@@ -255,7 +255,7 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
 if TYPE_CHECKING:
 
-    class ScheduleManager(ScheduleQuerySet, models.Manager["Schedule"]):  # type: ignore[misc]
+    class ScheduleManager(ScheduleQuerySet, models.Manager["Schedule"]):  # pyright: ignore[reportIncompatibleMethodOverride]
         """The type of `Schedule.objects`, for type checkers."""
 else:
     ScheduleManager = models.Manager.from_queryset(ScheduleQuerySet, "ScheduleManager")

@@ -2,7 +2,7 @@
 
 from django.db import models
 
-from django_leasequeue.fields import UTCDateTimeField
+from django_leasequeue.models.field_types import UTCDateTimeField
 
 
 class Submission(models.Model):

@@ -2,7 +2,8 @@
 
 from django.db import models
 
-from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
+from django_leasequeue.fields import JSONTextField
+from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 
 
 class TimedWorker(models.Model):

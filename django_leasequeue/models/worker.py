@@ -8,7 +8,8 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
+from django_leasequeue.fields import JSONTextField
+from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 from django_leasequeue.queues.thread_usage import ThreadUsage, read_thread_usage
 
 
@@ -162,7 +163,7 @@ def get_worker_state(
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
 if TYPE_CHECKING:
 
-    class WorkerManager(WorkerQuerySet, models.Manager["Worker"]):  # type: ignore[misc]
+    class WorkerManager(WorkerQuerySet, models.Manager["Worker"]):  # pyright: ignore[reportIncompatibleMethodOverride]
         """The type of `Worker.objects`, for type checkers."""
 else:
     WorkerManager = models.Manager.from_queryset(WorkerQuerySet, "WorkerManager")

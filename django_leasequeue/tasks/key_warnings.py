@@ -30,7 +30,7 @@ def warn_about_placeholders(task: TaskOptions, key: str, arguments_text: str) ->
         # In f"search:{text}", the braces may be part of a user's text.
         if match[0].lower() in arguments_text.lower():
             continue
-        function = (task.sender and task.sender.function) or task.func
+        function = (task.sender.function if task.sender else None) or task.func
         if match[1] in user_code.get_signature(function).parameters:
             warn_at_caller(
                 f"A key or dedup id of {task.name!r} contains {{{match[1]}}}, which is not "

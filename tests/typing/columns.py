@@ -15,9 +15,6 @@ from django_leasequeue.jobs.rows import row_updates
 from django_leasequeue.jobs.rows.columns import JobColumns
 from django_leasequeue.models import Job
 
-# pyright has no plugin, so it doesn't know the types of columns.
-# pyright: reportAssertTypeFailure=false
-
 
 def misspelt_columns(rows: QuerySet[Job], job: Job) -> None:
     rows.filter(statsu="pending")  # type: ignore[misc]
@@ -35,7 +32,7 @@ def helpers_keep_the_model(rows: QuerySet[Job]) -> None:
     slots.slots_queryset(rows).filter(status="pending")  # type: ignore[misc]
     assert_type(db.lock_available_rows(rows), list[Job])
     pairs = db.lock_rows(rows.values_list("pk", "group"))
-    assert_type(pairs, list[tuple[int, str | None]])
+    assert_type(pairs, list[tuple[int, str | None]])  # pyright: ignore[reportAssertTypeFailure]
 
 
 def dictionaries_of_columns() -> JobColumns:

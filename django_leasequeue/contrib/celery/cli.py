@@ -27,5 +27,5 @@ def _create_backend(**options: Any) -> Any:
 
 
 # apps.py replaces these aliases, so Django is not set up a second time.
-TRANSPORT_ALIASES.setdefault("leasequeue", _load_transport)
+TRANSPORT_ALIASES.setdefault("leasequeue", _load_transport)  # pyright: ignore[reportArgumentType]
 BACKEND_ALIASES.setdefault("leasequeue", f"{__name__}:_create_backend")

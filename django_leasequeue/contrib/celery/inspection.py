@@ -15,7 +15,7 @@ from celery.app.routes import MapRoute
 from celery.utils.nodenames import NODENAME_DEFAULT, nodename
 from celery.utils.saferepr import saferepr
 from celery.worker.control import registered
-from kombu import Connection
+from kombu.connection import Connection
 from kombu.matcher import match
 
 from django_leasequeue.contrib.celery import beat
@@ -78,7 +78,8 @@ def get_replies(command: dict[str, Any]) -> list[dict[str, Any]]:
 def _is_addressed(name: str, command: dict[str, Any]) -> bool:
     if command["destination"]:
         return name in command["destination"]
-    return not command["pattern"] or match(name, command["pattern"], command["matcher"])
+    # match() is annotated with bytes, but takes strings too.
+    return not command["pattern"] or match(name, command["pattern"], command["matcher"])  # pyright: ignore[reportArgumentType]
 
 
 def _describe(job: Job, node: Node, *, safe: bool = False) -> dict[str, Any]:

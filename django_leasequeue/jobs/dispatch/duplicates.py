@@ -455,6 +455,7 @@ def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     The period is counted from now, but is written only after the caller's transaction
     commits.
     """
+    assert holder.dedup_ttl is not None
     now, field = db.database_now(rows.db), UTCDateTimeField()
     end = Value(now + holder.dedup_ttl, field)
     columns = _build_duplicate_count_columns() | {

@@ -339,7 +339,7 @@ def _list_schedules(
         if schedule.problem:
             stdout.write_text(f"{schedule.name}: {schedule.problem}")
     _print_warnings(context, schedules)
-    if len(schedules) == limit and (count := rows.count()) > limit:
+    if len(schedules) == limit and (count := rows.count()) > len(schedules):
         stdout.write_text(
             f"Showing the first {limit:,} of {count:,}. Use --search or --limit to see others."
         )

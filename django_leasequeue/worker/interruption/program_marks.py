@@ -27,7 +27,7 @@ from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.logs import current_job
 
-with suppress(ImportError):  # Windows has no such module.
+if sys.platform != "win32":
     import resource
 
 _RLIMIT_LOCKS = 10  # The resource module has no name for it.

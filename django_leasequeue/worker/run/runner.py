@@ -251,7 +251,7 @@ def _prepare_return_value(task: TaskOptions, value: Any) -> Any:
     """
     cls = value if type(value) is type else type(value)
     if issubclass(cls, (Retry, Snooze, Cancel, Discard)):
-        raise value
+        raise value  # pyright: ignore[reportGeneralTypeIssues]
     if type(value) in _LAZY_RESULT_TYPES:
         description = _LAZY_RESULT_TYPES[type(value)]
         if hasattr(value, "close"):

@@ -137,7 +137,7 @@ class RowPoller:
             raise ValueError("A schedule of this name exists, and takes precedence.")
 
     def _make_entry(self, row: Any) -> Any:
-        from django_celery_beat.schedulers import ModelEntry
+        from django_celery_beat.schedulers import ModelEntry  # pyright: ignore[reportMissingImports]
 
         # Older versions of the library count from now, so a new row would never be due.
         if not row.last_run_at and not row.start_time:

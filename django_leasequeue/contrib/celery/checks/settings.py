@@ -54,7 +54,7 @@ def check_other_apps(app: Celery) -> Iterator[CheckMessage]:
         # Every app gets a copy of each task, but callers use the one in the task's module.
         declared = getattr(sys.modules.get(task.__module__), task.__name__, None)
         other = getattr(declared, "app", None)
-        if not isinstance(other, Celery) or other in seen:
+        if other is None or not isinstance(other, Celery) or other in seen:
             continue
         seen.add(other)
         owner = f"The second Celery app {other.main!r}, which has the task {name!r},"

@@ -54,7 +54,7 @@ def restore_startup_context() -> None:
         return
     if timezone.get_current_timezone() == timezone.get_default_timezone():
         timezone.activate(startup.time_zone)
-    if translation.get_language() == settings.LANGUAGE_CODE:
+    if startup.language and translation.get_language() == settings.LANGUAGE_CODE:
         translation.activate(startup.language)
     for variable in set(startup.variables).difference(copy_context()):
         variable.set(startup.variables[variable])
