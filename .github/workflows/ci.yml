@@ -1,0 +1,31 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The tests take earlier releases from the git history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.11
+            3.13
+      # .ci/get-server finds its mirror in apt's lists, which only root can update.
+      - run: sudo apt-get update
+      - run: .ci/run
+        env:
+          # The runner's chromedriver has the version of Chrome, not that of Chromium.
+          CHROMIUM: /usr/bin/google-chrome
