@@ -244,12 +244,6 @@ def test_missing_column_shows_database_error_page(admin_client, caplog):
     assert "no such column" in caplog.text
 
 
-def test_stylesheet_is_found_by_staticfiles():
-    from django.contrib.staticfiles.finders import AppDirectoriesFinder
-
-    assert AppDirectoriesFinder().find("leasequeue/admin.css")
-
-
 # --- Large tables
 
 

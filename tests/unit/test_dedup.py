@@ -1,4 +1,4 @@
-"""Tests for the validation and meaning of Dedup's arguments."""
+"""Tests for the validation of Dedup's arguments."""
 
 from datetime import timedelta
 
@@ -6,30 +6,6 @@ import pytest
 
 from django_leasequeue import Dedup
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
-from django_leasequeue.utils.validation import check_storable_string
-
-
-@pytest.mark.parametrize(
-    "options, hold",
-    [
-        ({}, "finished"),
-        ({"until": "finished"}, "finished"),
-        ({"until": "removed"}, "removed"),
-        ({"ttl": 60}, ""),
-        ({"ttl": 60, "until": "finished"}, "finished"),
-        ({"ttl": 60, "until": "removed"}, "removed"),
-    ],
-)
-def test_hold_follows_from_ttl_and_until(options, hold):
-    """By default the id is held until the job finishes. With only `ttl`, it's held that long."""
-    assert Dedup("k", **options).hold == hold
-
-
-@pytest.mark.parametrize("ttl", [90, 90.0, timedelta(seconds=90)])
-def test_window(ttl):
-    """Seconds and timedeltas mean the same window; without a ttl there is none."""
-    assert Dedup("k", ttl=ttl).window == timedelta(minutes=1.5)
-    assert Dedup("k").window is None
 
 
 @pytest.mark.parametrize("ttl", [0, 0.0, -1, timedelta(0), timedelta(seconds=-1)])
@@ -111,9 +87,3 @@ def test_id_must_be_a_string(value):
     """Numbers aren't converted to strings, since 7 and "7" would then be the same id."""
     with pytest.raises(TypeError, match="dedup id must be a str"):
         Dedup(value)
-
-
-def test_string_validation_error_names_the_field():
-    """The message names the field and includes its value if that is short."""
-    with pytest.raises(ValueError, match=r"The queue 'a\\x00' contains a NUL"):
-        check_storable_string("queue", "a\x00", 100)

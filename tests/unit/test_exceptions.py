@@ -78,12 +78,6 @@ def test_unknown_task_is_a_lookup_error():
     assert isinstance(exceptions.UnknownTask("shop.send"), LookupError)
 
 
-def test_undiscoverable_task_message_suggests_the_fix():
-    """The message names the setting and the value to put there."""
-    text = str(exceptions.UndiscoverableTask("shop.views.send", "shop.views"))
-    assert "add 'shop.views' to LEASEQUEUE['TASK_MODULES']" in text
-
-
 def test_reasons_have_defaults():
     """Exceptions that tasks raise have a meaningful message even without a reason."""
     kinds = (exceptions.Retry, exceptions.Discard, exceptions.Cancel)

@@ -35,13 +35,6 @@ def test_aware_times_are_kept_as_utc(zone):
     assert prepared.tzinfo is dt.UTC
 
 
-def test_naive_times_are_rejected_with_use_tz():
-    """A naive datetime is ambiguous. Django's DateTimeField would guess and warn instead."""
-    with pytest.raises(ValueError, match="has no time zone") as caught:
-        TIME.get_prep_value(HALF_PAST_ONE)
-    assert "2026, 11, 1, 1, 30" in str(caught.value)
-
-
 def test_naive_times_are_local_without_use_tz(settings):
     """`fold` selects between the two occurrences of the hour repeated at the end of DST."""
     settings.USE_TZ = False

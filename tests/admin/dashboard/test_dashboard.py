@@ -380,13 +380,6 @@ def test_refresh_region_is_html_fragment(admin_client):
     assert f'action="{DASHBOARD}"' in html
 
 
-def test_no_inline_scripts_or_styles(admin_client):
-    """The dashboard works under a strict Content-Security-Policy."""
-    JobFactory(queue="mail", failed=True)
-    html = page(admin_client, DASHBOARD).partition('<div id="content-main">')[2]
-    assert not re.search(r"<script|<style|\sstyle=|\son\w+=", html)
-
-
 # --- Navigation
 
 

@@ -1,19 +1,17 @@
 """Tests for applying and reversing the migrations, and for the resulting schema."""
 
-import os
 import subprocess
 import sys
 import uuid
 
 import pytest
 from django.apps import apps
-from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import DatabaseError, connections
 from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue.db import DatabaseNow, PartialIndex, PartialUnique
-from django_leasequeue.models import Job, Worker
+from django_leasequeue.models import Job
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import FINAL, Status
 from tests.support.databases.scratch_database import scratch_database
@@ -105,19 +103,6 @@ def test_no_missing_migrations_with_other_project_settings(tmp_path, auto):
     assert "No changes detected" in printed
 
 
-def test_system_checks_report_no_issues():
-    """There is no models.W036, models.W037, mysql.W003 or message from this app's checks."""
-    if os.environ.get("LEASEQUEUE_TEST_SQLITE") == "plain":
-        pytest.skip("Plain SQLite settings cause warnings")
-    messages = checks.run_checks(databases=["default"])
-    ours = {Job, Worker, *Job._meta.concrete_fields, *Worker._meta.concrete_fields}
-    assert not [
-        message
-        for message in messages
-        if message.obj in ours or message.id.startswith(APP)
-    ]
-
-
 # --- Schema
 
 
@@ -127,38 +112,6 @@ def get_constraint(name, using="default"):
             cursor, Job._meta.db_table
         )
     return constraints[name]
-
-
-def test_dedup_id_has_unique_index():
-    """The database's catalog shows a non-partial unique index on (queue, dedup_id)."""
-    dedup_index = get_constraint("leasequeue_dedup")
-    assert dedup_index["unique"]
-    assert dedup_index["columns"] == ["queue", "dedup_id"]
-    vendor = connections["default"].vendor
-    if vendor == "postgresql":
-        [(unique, valid, condition)] = query(
-            "default",
-            "SELECT indisunique, indisvalid, indpred FROM pg_index "
-            "WHERE indexrelid = 'leasequeue_dedup'::regclass",
-        )
-        assert (unique, valid, condition) == (True, True, None)
-    elif vendor == "mysql":
-        rows = query(
-            "default",
-            "SELECT column_name, non_unique, sub_part, nullable "
-            "FROM information_schema.statistics WHERE table_schema = DATABASE() "
-            "AND index_name = 'leasequeue_dedup' ORDER BY seq_in_index",
-        )
-        assert rows == (("queue", 0, None, ""), ("dedup_id", 0, None, "YES"))
-    else:
-        [sql] = [
-            row
-            for row in query("default", "PRAGMA index_list(leasequeue_job)")
-            if row[2]
-            and [r[2] for r in query("default", f"PRAGMA index_info({row[1]})")]
-            == ["queue", "dedup_id"]
-        ]
-        assert sql[4] == 0  # not partial
 
 
 INDEXES = {

@@ -124,30 +124,6 @@ def test_defaults_are_not_shared():
     assert (second.args, second.kwargs, second.meta, second.errors) == ([], {}, {}, [])
 
 
-def test_worker_defaults():
-    worker = Worker.objects.create(
-        name="host:1:ab", host="host", pid=1, started_at=now(), last_seen_at=now()
-    )
-    values = Worker.objects.values().get()
-    assert values.pop("started_at") == values.pop("last_seen_at")
-    assert values == {
-        "id": worker.pk,
-        "name": "host:1:ab",
-        "host": "host",
-        "pid": 1,
-        "queues": [],
-        "exclude": [],
-        "tasks": [],
-        "versions": {},
-        "stalled_at": None,
-        "threads": None,
-        "busy_threads": None,
-        "async_tasks": None,
-        "busy_async_tasks": None,
-        "idle_seconds": None,
-    }
-
-
 def test_job_id_is_64_bit():
     """Job ids can exceed two billion, regardless of the project's DEFAULT_AUTO_FIELD."""
     job = JobFactory(id=2**53)

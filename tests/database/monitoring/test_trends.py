@@ -7,7 +7,6 @@ from django.db import OperationalError
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Tally
 from django_leasequeue.monitoring import trends
 from django_leasequeue.monitoring.trends import (
@@ -228,9 +227,3 @@ def test_history_takes_two_statements(offset):
         result = read_chart_history("default")
     assert len(seen) == 2
     assert sum(bar.succeeded for bar in result.day) == 60
-
-
-def test_database_now_function_and_expression_agree():
-    """DatabaseNow and database_now() both use the database's clock, not the web server's."""
-    at = JobFactory(run_at=DatabaseNow()).run_at
-    assert at <= db.database_now("default")

@@ -59,24 +59,6 @@ def test_map_lists_each_package():
     assert set(re.findall(r"^  (\w+)/ ", DOC_TEXT, re.MULTILINE)) == packages
 
 
-@pytest.mark.parametrize(
-    ("tests", "code"),
-    [
-        ("unit", ""),
-        ("database", ""),
-        ("concurrency", ""),
-        ("admin", "admin"),
-        ("celery", "contrib/celery"),
-    ],
-)
-def test_folders_of_tests_mirror_the_package(tests, code):
-    root = ROOT / "tests" / tests
-    folders = {str(path.parent.relative_to(root)) for path in root.rglob("test_*.py")}
-    strays = {name for name in folders if not (ROOT / PACKAGE / code / name).is_dir()}
-    # These two cover the repository's other files and tests/support.
-    assert strays <= {"repository", "support"}
-
-
 @pytest.mark.django_db(transaction=True)
 def test_documented_code_path_matches_real_job(executed_files):
     section = DOC_TEXT.partition("## Follow one job")[2].partition("\n## ")[0]

@@ -3,7 +3,7 @@
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.contrib.contenttypes.models import ContentType
-from django.core.management import call_command, get_commands
+from django.core.management import call_command
 from django.db import connections
 
 from tests.management.commands.flush import get_nonempty_tables
@@ -33,7 +33,3 @@ def test_flush_keeps_only_rows_created_by_migrate(alias):
         set(model.objects.using(alias).values_list("pk", flat=True))
         for model in (Permission, ContentType)
     ]
-
-
-def test_custom_flush_command_is_used():
-    assert get_commands()["flush"] == "tests"

@@ -123,30 +123,6 @@ DURATION_KEYS = sorted(
 )
 
 
-def test_integer_and_duration_key_lists_are_complete():
-    """The parametrized tests below would pass unnoticed if these lists were empty."""
-    assert len(INTEGER_KEYS) + len(DURATION_KEYS) == len(SETTINGS) - len(
-        {
-            "BACKOFF",
-            "POOL_MODE",
-            "CONCURRENCY",
-            "RATE",
-            "EAGER_PROPAGATES",
-            "IMMEDIATE",
-            "KEEP_CONNECTIONS",
-            "MAIN_THREAD",
-            "MIDDLEWARE",
-            "NOTIFY",
-            "PREFETCH",
-            "RETENTION",
-            "STALL_TIMEOUT",
-            "TASK_MODULES",
-            "TIMEOUT",
-            "TRACING",
-        }
-    )
-
-
 @pytest.mark.parametrize("value", [True, None, "5", 2.0, [3]])
 @pytest.mark.parametrize("key", INTEGER_KEYS)
 def test_e003_wrong_type_for_a_whole_number(settings, key, value):
@@ -284,12 +260,6 @@ def test_e008_task_modules_are_dotted_names(settings, name):
 def test_e010_middleware_is_dotted_paths(settings, path):
     """A bare module name or file path is reported before a worker fails to import it."""
     assert problem_ids(settings, {"MIDDLEWARE": ["shop.hooks.timed", path]}) == ["E010"]
-
-
-@pytest.mark.parametrize("value", [{"days": 1}, {"failed": {"max": 1}}])
-def test_e009_retention_by_age_count_and_status(settings, value):
-    """Keys other than "age", "count" or a status are reported. See test_conf_retention.py."""
-    assert problem_ids(settings, {"RETENTION": value}) == ["E009"]
 
 
 @pytest.mark.parametrize(

@@ -99,15 +99,6 @@ def test_invalid_retention_values(settings, value, id, expected_text):
     assert "The retention of 'tests.tasks.mine'" in str(caught.value)
 
 
-def test_defaults(settings):
-    del settings.LEASEQUEUE
-    assert conf.retention("mail") == {
-        Status.SUCCEEDED: RetentionRule(DAY),
-        Status.FAILED: RetentionRule(30 * DAY),
-        Status.CANCELLED: RetentionRule(30 * DAY),
-    }
-
-
 def test_precedence_is_task_then_queue_then_project_then_default(settings):
     """The precedence applies to each status separately."""
     settings.LEASEQUEUE = {

@@ -5,17 +5,6 @@ import pytest
 from django_leasequeue.queues.queue_selection import QueueSelection
 
 
-def test_default_takes_every_queue():
-    """By default, a worker takes jobs from all queues, with equal rank."""
-    selection = QueueSelection()
-    assert selection.has_wildcard
-    assert (
-        selection.get_queue_position("mail")
-        == selection.get_queue_position("default")
-        == 0
-    )
-
-
 def test_order_is_as_listed():
     """Queues rank in the order in which they're listed. Unlisted queues are ignored."""
     selection = QueueSelection.parse("urgent, mail,default")

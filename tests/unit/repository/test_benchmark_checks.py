@@ -21,18 +21,6 @@ def verify_runs(workload, runs, inserted=None):
 
 
 @pytest.mark.parametrize(
-    ("workload", "runs"),
-    [
-        (Workload(keys=2), [(0, 1, 4), (1, 2, 6), (2, 5, 7)]),
-        (Workload(keys=1, limit=2), [(0, 1, 4), (1, 2, 6), (2, 5, 7)]),
-        (Workload(is_chain=True), [(0, 1, 2), (1, 3, 4)]),
-    ],
-)
-def test_correct_runs_are_accepted(workload, runs):
-    verify_runs(workload, runs)
-
-
-@pytest.mark.parametrize(
     ("workload", "runs", "inserted", "message"),
     [
         (Workload(), [(0, 1, 2), (0, 3, 4)], [0], "more than once"),

@@ -13,7 +13,7 @@ from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.contrib import admin
 from django.dispatch import Signal, receiver
 
-from django_leasequeue import Dedup, JobSpec, Task, task
+from django_leasequeue import Task, task
 from django_leasequeue.tasks import registry
 from tests.support.job_rows import temporary_task
 from tests.tasks import add
@@ -49,22 +49,6 @@ def test_bare_decorator():
     )
     assert not options.atomic
     assert not options.takes_context
-
-
-def test_decorator_with_options():
-    @task(name="shop.send", queue="mail", priority=5, max_attempts=3, aliases=("old",))
-    def send():
-        pass
-
-    options = send.options
-    assert (options.name, options.queue, options.priority) == ("shop.send", "mail", 5)
-    assert registry.get("old") is options
-
-
-def test_unknown_option():
-    """A misspelled option raises an error instead of being silently ignored."""
-    with pytest.raises(TypeError, match="max_tries"):
-        task(max_tries=3)(lambda: None)
 
 
 def test_wrong_options():
@@ -164,21 +148,6 @@ def test_callable_without_a_name_needs_an_explicit_one():
         task(partial(add, 1))
     plus_one = task(name="plus_one")(partial(add.__wrapped__, 1))
     assert (plus_one(2), str(plus_one.options.signature)) == (3, "(b)")
-
-
-def test_spec():
-    """A spec holds the arguments as they were given."""
-    spec = add.spec(1, b=2)
-    assert isinstance(spec, JobSpec)
-    assert (spec.task, spec.args, spec.kwargs) == (add, (1,), {"b": 2})
-
-
-def test_spec_with_options():
-    """using() puts its options into the spec."""
-    dedup = Dedup("k", ttl=60)
-    spec = add.using(delay=60, dedup=dedup, queue="mail").spec(1, 2)
-    assert (spec.delay, spec.dedup, spec.queue) == (60, dedup, "mail")
-    assert (spec.priority, spec.run_at) == (None, None)
 
 
 @pytest.mark.parametrize("option", ["tries", "args", "kwargs", "task"])

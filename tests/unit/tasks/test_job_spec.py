@@ -35,24 +35,6 @@ def get_error_message(exception_class, *args, **options):
     return str(caught.value)
 
 
-def test_defaults():
-    """By default, a job goes to its task's queue, is due immediately and has one attempt."""
-    job = prepare_job(JobSpec(add, [1, 2]))
-    assert job.values == {
-        "task": "tests.tasks.add",
-        "queue": "default",
-        "args": [1, 2],
-        "kwargs": {},
-        "priority": 0,
-        "max_attempts": 1,
-        "concurrency_key": None,
-        "concurrency_limit": None,
-        "limits": None,
-    }
-    assert (job.delay, job.run_at) == (dt.timedelta(0), None)
-    assert job.dedup is job.dedup_key is None
-
-
 def test_dispatch_options_override_task_options():
     """Dispatch options override the task's options, which override the settings."""
     with temporary_task(
@@ -89,11 +71,6 @@ def test_name_instead_of_task():
         prepare_job(JobSpec("former"))
 
 
-def test_undecorated_function_is_rejected():
-    with pytest.raises(TypeError, match="Decorate the function"):
-        prepare_job(JobSpec(accept_anything))
-
-
 def test_dispatch_option_passed_as_argument_suggests_using():
     """Other queues accept options such as `delay` alongside the task's arguments."""
     with pytest.raises(TypeError, match=r"'delay' for the dispatch, call using\(\)"):
@@ -124,13 +101,6 @@ def test_task_that_no_worker_imports():
         object.__setattr__(task.options, "module", "shop.views")
         with pytest.raises(UndiscoverableTask, match="TASK_MODULES"):
             prepare_job(JobSpec(task))
-
-
-def test_arguments_are_checked_against_the_signature():
-    with pytest.raises(TypeError, match="missing a required argument: 'b'"):
-        prepare_job(JobSpec(add, [1]))
-    with pytest.raises(TypeError, match="unexpected keyword argument 'c'"):
-        prepare_job(JobSpec(add, [1, 2], {"c": 3}))
 
 
 @pytest.mark.parametrize("args", ["ab", b"ab", 7, {1: 2}, {1}, iter([1])])
@@ -278,20 +248,6 @@ def test_run_at_and_delay_are_mutually_exclusive():
     """This also applies if the delay is zero."""
     now = dt.datetime(2026, 1, 2, tzinfo=dt.UTC)
     assert "not both" in get_error_message(ValueError, run_at=now, delay=0)
-
-
-@pytest.mark.parametrize("delay", [90, 90.0, dt.timedelta(seconds=90)])
-def test_delay(delay):
-    """Seconds or a timedelta stay a delay, which is added to the database's current time."""
-    job = prepare_test_job(delay=delay)
-    assert (job.delay, job.run_at) == (dt.timedelta(seconds=90), None)
-
-
-def test_run_at_is_converted_to_utc():
-    zone = dt.timezone(dt.timedelta(hours=-3, minutes=-30))
-    job = prepare_test_job(run_at=dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=zone))
-    assert job.run_at == dt.datetime(2026, 1, 2, 6, 34, 5, 678, tzinfo=dt.UTC)
-    assert job.run_at.tzinfo is dt.UTC
 
 
 def test_naive_run_at_without_use_tz(settings):

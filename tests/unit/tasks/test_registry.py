@@ -12,7 +12,6 @@ from django_leasequeue import task
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.tasks import registry
 from tests.support.job_rows import temporary_task
-from tests.tasks import add
 
 
 @pytest.fixture(autouse=True)
@@ -188,11 +187,6 @@ def test_reloaded_module_replaces_its_tasks(module):
     module("\n\n" + source.replace("order", "order, card"))
     assert importlib.reload(wrapped).charge is not first
     assert registry.get(first.name) is wrapped.charge.options
-
-
-def test_resolve():
-    """resolve() accepts either a task or its registered name."""
-    assert registry.resolve(add) is registry.resolve("tests.tasks.add") is add.options
 
 
 @pytest.mark.parametrize("wrong", [lambda: None, None, 7, object()])

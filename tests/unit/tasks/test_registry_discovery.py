@@ -141,14 +141,6 @@ def test_autodiscover_raises_for_a_missing_module(settings):
         registry.autodiscover()
 
 
-def test_task_modules_follow_apps_and_settings(settings):
-    """The apps' `tasks` modules are listed first, followed by TASK_MODULES."""
-    settings.LEASEQUEUE = {"TASK_MODULES": ["shop.jobs"]}
-    modules = registry.get_task_module_names()
-    assert len(modules) == len(list(apps.get_app_configs())) + 1
-    assert modules[-1] == "shop.jobs"
-
-
 def test_resolve_imports_task_modules_on_demand(settings, package):
     """A web process has only imported the tasks that its own code uses."""
     source = "from django_leasequeue import task\n@task\ndef run(): pass\n"

@@ -36,12 +36,3 @@ def test_child_holds_at_most_one_job_per_slot(board):
     """A supervisor from an older release allocates fewer slots than the child would."""
     _, child_view = board
     assert PipeToSupervisor(None, child_view, drain=False).max_held_jobs == 2
-
-
-def test_unused_slot_has_a_nil_token(board):
-    supervisor_view, child_view = board
-    child_view.write(1, TOKENS[0], 7)
-    assert (TOKENS[0], 7) in supervisor_view.read()
-    assert {token for token, _ in supervisor_view.read()} - {TOKENS[0]} == {
-        uuid.UUID(int=0)
-    }

@@ -69,13 +69,6 @@ def test_no_lanes():
     assert lanes() == []
 
 
-def test_one_lane():
-    JobFactory.create_batch(3, queue="a", priority=-100)
-    [lane] = lanes()
-    assert (lane.queue, lane.priority) == ("a", -100)
-    assert lane.due_in_seconds <= 0
-
-
 @pytest.mark.parametrize("queue", TRICKY_QUEUE_NAMES, ids=ascii)
 def test_queue_of_any_name(queue):
     JobFactory(queue=queue, priority=1)

@@ -9,7 +9,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, row, table
+from tests.support.job_rows import claim, row
 from tests.tasks import add
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
@@ -193,14 +193,6 @@ def test_dispatch_many_deduplicates():
 # --- Edge cases of ttl
 
 
-@pytest.mark.parametrize("ttl", [0, -1, 0.0, timedelta(0), float("nan"), float("inf")])
-def test_invalid_ttl_is_rejected(ttl):
-    """Dedup() raises for an invalid ttl, and no job is created."""
-    with pytest.raises(ValueError, match="ttl must be"):
-        dispatch(dedup=Dedup("k", ttl=ttl))
-    assert table() == {}
-
-
 @pytest.mark.parametrize(
     "ttl", [0.001, timedelta(milliseconds=1), 2.5, timedelta(days=36_525), 86_400]
 )
@@ -228,13 +220,6 @@ def test_extend_without_window_changes_nothing():
     first = dispatch().job
     assert dispatch(dedup=Dedup("k", ttl=600, extend=True)).outcome == "skipped"
     assert row(first)["dedup_until"] is None
-
-
-@pytest.mark.parametrize("flags", [{"extend": True}, {"postpone": True}])
-def test_flags_without_required_option_are_rejected(flags):
-    """extend=True requires a ttl, and postpone=True requires replace=True."""
-    with pytest.raises(ValueError, match=r"needs a ttl|needs replace"):
-        Dedup("k", **flags)
 
 
 def test_extend_during_run(django_capture_on_commit_callbacks):

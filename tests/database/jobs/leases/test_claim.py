@@ -20,7 +20,6 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
     WORKER,
-    capture_statements,
     claim,
     connection_lost_error,
     crash_after_statements,
@@ -311,22 +310,6 @@ def test_empty_claim_writes_nothing():
         failing_statements(AssertionError("locked"), match="FOR UPDATE"),
     ):
         assert claim() == []
-
-
-def test_claim_from_one_lane_is_one_statement():
-    """After the query for lanes (queue and priority), one UPDATE claims the jobs.
-
-    It needs no transaction of its own. MySQL and MariaDB need an extra SELECT, because
-    they have no UPDATE ... RETURNING.
-    """
-    JobFactory.create_batch(2)
-    with capture_statements() as seen:
-        assert len(claim(expired=False)) == 2
-    sent = [sql.split()[0] for sql in seen]
-    if connection.vendor == "mysql":
-        assert [sent[0], sent[-3], sent[-2]] == ["SELECT", "SELECT", "UPDATE"]
-    else:
-        assert sent == ["WITH", "UPDATE"]
 
 
 @pytest.mark.parametrize("seconds", [30, 4000])

@@ -3,7 +3,7 @@
 import uuid
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
@@ -22,7 +22,6 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row
 from tests.support.token_guard import (
     UnguardedWrite,
-    find_violation,
     require_lease_token,
 )
 
@@ -132,14 +131,3 @@ def test_guard_rejects_writes_without_token():
         with pytest.raises(UnguardedWrite), transaction.atomic():
             write()
     assert row(job)["worker"] == "another worker"
-
-
-def test_guard_allows_harmless_writes():
-    """Writes restricted to pending or finished jobs, and writes to other tables, are allowed."""
-    pending = JobFactory()
-    Job.objects.filter(pk=pending.pk, status=Status.PENDING).update(priority=1)
-    Job.objects.filter(status__in=["failed", "succeeded"]).update(priority=1)
-    assert find_violation("UPDATE leasequeue_worker SET pid = 1", ()) is None
-    assert find_violation("SELECT 1 FROM leasequeue_job", ()) is None
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT 1")

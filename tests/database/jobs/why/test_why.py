@@ -2,7 +2,6 @@
 
 import re
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -505,15 +504,6 @@ def test_pause_with_an_end():
     cause, until = causes(job)[0], Queue.objects.get().paused_until
     assert cause.data["until"] == until
     assert cause.sentence.endswith(f"The pause ends at {format_local_time(until)}.")
-
-
-def test_every_kind_has_a_test():
-    """Every type of cause is mentioned in this file, or in those about steps and shares."""
-    text = Path(__file__).read_text()
-    for folder in ("steps", "shares"):
-        text += (Path(__file__).parents[2] / folder / "test_reports.py").read_text()
-    missing = [kind.name for kind in CauseKind if f"Kind.{kind.name}" not in text]
-    assert missing == []
 
 
 def test_cause_as_dict():

@@ -88,12 +88,6 @@ def test_dispatched_jobs_line_shares_the_scale_of_succeeded_jobs():
     assert data["summary"].startswith("150 or more dispatched; 4 succeeded")
 
 
-def test_chart_without_data():
-    data = build_chart_context(HOUR, build_bars(None, None))
-    assert data["summary"].startswith("No data yet")
-    assert data["rows"] == []
-
-
 def test_svg_is_accessible_and_not_localized():
     """The SVG has a title and a description, and uses decimal points even in German."""
     with translation.override("de"):

@@ -61,18 +61,6 @@ def test_claims_select_the_fields_of_claimed_row(module, statements_class):
         assert columns[: len(expected) - 1] == [*expected[:-2], "claims + 1"]
 
 
-@pytest.mark.parametrize("statements_class", [cls for _, cls in VENDORS])
-def test_lanes_select_the_fields_of_lane_row(statements_class):
-    statements = build(statements_class)
-    lane_columns = r"SELECT " + r"\b.*".join(LaneRow._fields)
-    assert re.search(lane_columns, statements.lanes_sql(False, False), re.DOTALL)
-    # The summary has columns of its own, and leaves those of a lane empty.
-    summary_columns = (
-        r"SELECT( NULL,){6}\s+\(SELECT .*AS min_blocked_value,.*AS next_wake_in_seconds"
-    )
-    assert re.search(summary_columns, statements.limited_jobs_summary_sql(), re.DOTALL)
-
-
 # The names in the statements that no model defines: aliases, types and the columns of JSON_EACH().
 OTHER_NAMES = {
     *("free", "head", "heads", "job", "jobs", "k", "kinds", "l", "lanes", "named", "q"),

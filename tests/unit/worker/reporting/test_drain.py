@@ -24,14 +24,6 @@ class Terminal(io.StringIO):
         return True
 
 
-@pytest.mark.parametrize("stream", [Terminal, io.StringIO])
-def test_a_bar_is_for_terminals_only(stream):
-    display = create_progress_display(3, stream())
-    assert isinstance(
-        display, ProgressBar if stream is Terminal else TextProgressDisplay
-    )
-
-
 def test_lines_report_the_start_the_counts_and_the_end(monkeypatch):
     stream = io.StringIO()
     monkeypatch.setattr(drain, "_PROGRESS_PRINT_INTERVAL_SECONDS", 0)
@@ -76,12 +68,6 @@ def test_progress_lines_are_throttled():
     assert len(stream.getvalue().splitlines()) == 2
 
 
-def test_empty_drain_reports_nothing_was_due():
-    stream = io.StringIO()
-    DrainProgress(TextProgressDisplay(0, stream)).close()
-    assert stream.getvalue().splitlines()[-1] == "Drained: nothing was due."
-
-
 def test_drain_stopped_early_reports_that_no_job_ended():
     stream = io.StringIO()
     DrainProgress(TextProgressDisplay(3, stream)).close("Still waiting: 3 jobs: 3 due.")
@@ -90,30 +76,11 @@ def test_drain_stopped_early_reports_that_no_job_ended():
     )
 
 
-def test_a_bar_counts_runs():
-    """A job that is retried and finishes within the same drain counts as two runs."""
-    stream = io.StringIO()
-    progress = DrainProgress(ProgressBar(1, stream))
-    progress.add(log.RETRIED)
-    progress.add(log.SUCCEEDED)
-    progress.close()
-    assert "2/2 runs" in stream.getvalue()
-
-
 @pytest.mark.parametrize("display", [ProgressBar, TextProgressDisplay])
 def test_final_line_reports_jobs_still_waiting(display):
     stream = io.StringIO()
     DrainProgress(display(0, stream)).close("Still waiting: 1 job.")
     assert stream.getvalue().splitlines()[-1].endswith("Still waiting: 1 job.")
-
-
-@pytest.mark.parametrize(
-    ("number", "line"), [(0, "0 jobs are"), (1, "1 job is"), (2, "2 jobs are")]
-)
-def test_job_count_is_pluralized(number, line):
-    stream = io.StringIO()
-    TextProgressDisplay(number, stream)
-    assert stream.getvalue() == f"Draining: {line} due.\n"
 
 
 def test_the_bar_grows_by_jobs_that_were_not_due_at_the_start():

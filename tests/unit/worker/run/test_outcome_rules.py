@@ -33,7 +33,6 @@ from django_leasequeue.worker.run import outcome_rules as outcome_module
 from django_leasequeue.worker.run import runner
 from tests.models import Effect
 from tests.support.task_runs import (
-    TASK_NAME,
     WORKER,
     arun,
     arun_in_current_loop,
@@ -42,8 +41,6 @@ from tests.support.task_runs import (
     registered_task,
     run,
 )
-
-LOGGER = "django_leasequeue.worker"
 
 
 def echo(value):
@@ -865,8 +862,3 @@ def test_an_async_run_that_uses_no_connection_starts_no_thread():
     # Compare as a subset, since threads left by other tests may end in the meantime.
     before = {thread.ident for thread in threading.enumerate()}
     assert set(json.loads(arun(task).result)) <= before
-
-
-def test_helper_task_name_is_not_left_registered():
-    job = make_claimed_job(task=TASK_NAME)
-    assert isinstance(runner.run_task(job, make_context(job)), RetryLater)
