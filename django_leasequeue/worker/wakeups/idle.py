@@ -320,7 +320,8 @@ class NotificationSleep(IdleSleep):
                     listener.start_waiting()
                 self._set_subscription_state(NotifyListenerState.WAITING)
                 self._extra_poll_times = [
-                    now + seconds for seconds in (0.0, *_EXTRA_POLL_DELAYS)
+                    self._subscription_changed_at + seconds
+                    for seconds in (0.0, *_EXTRA_POLL_DELAYS)
                 ]
             case NotifyListenerState.WAITING if is_overloaded:
                 lasted = now - self._subscription_changed_at

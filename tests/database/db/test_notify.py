@@ -2,6 +2,7 @@
 
 import contextlib
 from datetime import timedelta
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -22,7 +23,7 @@ from django_leasequeue.worker.wakeups import idle
 from django_leasequeue.worker.wakeups.idle import NotificationSleep, NotifyListenerState
 from django_leasequeue.worker.wakeups.sleeping import FALLBACK_POLL_SECONDS, Wakeup
 from tests.support.databases.drivers import skip_with_psycopg2
-from tests.support.helpers import DEADLINE, eventually, in_thread
+from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.job_rows import claim
 from tests.support.notify_listeners import (
     listener_pids,
@@ -254,26 +255,44 @@ def open_listener(**changes):
     try:
         yield instance
     finally:
-        instance.close()
+        with mock.patch.object(idle, "_THREAD_JOIN_TIMEOUT_SECONDS", DEADLINE):
+            instance.close()
     assert not instance._listener_thread.is_alive()
 
 
-def sleep_until_waiting(listener):
-    """Call sleep() as the worker does, until only a notification can end the next sleep."""
-    while (
-        listener._subscription_state is not NotifyListenerState.WAITING
-        or listener._extra_poll_times
-    ):
+def discard_wakeups(listener):
+    """Wait until the listener's thread has finished its iteration, and discard its wake-ups."""
+    with paused(listener, "_get_next_wakeup_time") as next_iteration:
+        listener._listener_wakeup_pipe.wake()
+        next_iteration.wait()
+        listener.wakeup.sleep(0)
+
+
+def sleep_until_subscribed(listener):
+    """Call sleep() as the worker does, until dispatches send notifications."""
+    while listener._subscription_state is not NotifyListenerState.WAITING:
         listener.sleep(FOREVER_SECONDS)
-    while listener.wakeup.sleep(0):
-        pass
+    discard_wakeups(listener)
+
+
+def sleep_until_waiting(listener):
+    """Subscribe, and wait until only a notification can end the next sleep."""
+    sleep_until_subscribed(listener)
+    eventually(lambda: not listener._extra_poll_times)
+    discard_wakeups(listener)
+
+
+def dispatch_during_sleep(listener):
+    """Dispatch a job once the listener sleeps, and wait for the sleep to end."""
+    with in_thread(lambda: listener.sleep(FOREVER_SECONDS)):
+        eventually(lambda: listener._is_worker_asleep)
+        add.dispatch(1, 2)
 
 
 def test_dispatch_wakes_listener(listener):
     sleep_until_waiting(listener)
     for _ in range(3):
-        with in_thread(lambda: add.dispatch(1, 2)):
-            listener.sleep(FOREVER_SECONDS)
+        dispatch_during_sleep(listener)
     assert Job.objects.count() == 3
 
 
@@ -285,48 +304,48 @@ def test_notification_since_last_poll_ends_next_sleep_immediately(listener):
     assert listener._pending_notifications == 0
 
 
-def test_listener_polls_again_for_missed_notification(listener):
+@pytest.mark.parametrize("seconds_to_subscribe", [0, 1])
+def test_listener_polls_again_for_missed_notification(
+    listener, monkeypatch, seconds_to_subscribe
+):
     """A job isn't missed if a worker starts waiting between its INSERT and its commit."""
-    with transaction.atomic():
+    # Stop the listener's clock, so that its extra polls can't precede the commit.
+    now = 0
+    monkeypatch.setattr(idle, "clock", SimpleNamespace(now=lambda: now))
+    with (
+        transaction.atomic(),
+        paused(db.NotifyListener, "start_waiting") as subscription,
+        in_thread(lambda: sleep_until_subscribed(listener)),
+    ):
+        subscription.wait()
         add.dispatch(1, 2)
-
-        def sleep_and_look():
-            listener.sleep(FOREVER_SECONDS)
-            return Job.objects.count()
-
-        with in_thread(sleep_and_look) as first:
-            assert first.result() == 0
-        with in_thread(sleep_and_look) as registered:
-            assert registered.result() == 0
-        assert len(listener_pids()) == 1
-    # No notification is sent for this job, so only polling can find it.
-    listener.sleep(FOREVER_SECONDS)
-    assert listener._empty_wakeups == 0
-    assert Job.objects.count() == 1
+        now += seconds_to_subscribe
+        subscription.resume()
+    now += FALLBACK_POLL_SECONDS / 2
+    assert listener.wakeup.sleep(DEADLINE)
+    assert listener._pending_notifications == 0
 
 
-def test_listener_backs_off_after_too_many_notifications(listener):
+def test_listener_backs_off_after_too_many_notifications(listener, monkeypatch):
     sleep_until_waiting(listener)
-    with mock.patch.object(idle, "_MIN_NOTIFICATION_PAUSE_SECONDS", FOREVER_SECONDS):
-        listener._notification_pause_seconds = FOREVER_SECONDS
-        for _ in range(idle._MAX_PENDING_NOTIFICATIONS):
-            add.dispatch(1, 2)
-        eventually(
-            lambda: listener._subscription_state is NotifyListenerState.SUSPENDED
-        )
-        assert listener_pids() == set()
-        # While it backs off, the worker still finds jobs by polling at a short interval.
-        assert listener.poll_interval <= 0.2
+    monkeypatch.setattr(idle, "_MAX_NOTIFICATION_PAUSE_SECONDS", FOREVER_SECONDS)
+    listener._notification_pause_seconds = FOREVER_SECONDS
+    for _ in range(idle._MAX_PENDING_NOTIFICATIONS):
+        add.dispatch(1, 2)
+    eventually(lambda: listener._subscription_state is NotifyListenerState.SUSPENDED)
+    assert listener_pids() == set()
+    # While it backs off, the worker still finds jobs by polling at a short interval.
+    assert listener.poll_interval <= 0.2
 
 
 def test_listener_backs_off_after_wakeups_without_jobs(listener):
     with mock.patch.object(idle, "_MAX_EMPTY_WAKEUPS", 3):
         for _ in range(3):
             sleep_until_waiting(listener)
-            with in_thread(lambda: add.dispatch(1, 2)):
-                listener.sleep(FOREVER_SECONDS)
+            dispatch_during_sleep(listener)
         eventually(lambda: not listener_pids())
     # The listener resumes waiting for notifications shortly afterwards.
+    discard_wakeups(listener)
     sleep_until_waiting(listener)
 
 
@@ -342,8 +361,7 @@ def test_listener_reconnects_after_connection_loss(listener, caplog):
 
     eventually(replaced)
     sleep_until_waiting(listener)
-    with in_thread(lambda: add.dispatch(1, 2)):
-        listener.sleep(FOREVER_SECONDS)
+    dispatch_during_sleep(listener)
     assert "Cannot listen for jobs, retrying" in caplog.text
 
 
