@@ -9,6 +9,7 @@ from tests import tasks
 from tests.models import Effect
 from tests.support import documents
 from tests.support.databases.proxy import proxied
+from tests.support.helpers import eventually
 from tests.support.processes import ROOT
 from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
 from tests.support.timed_workers import DURATIONS, call_view
@@ -109,6 +110,21 @@ def test_warns_if_the_time_is_up_before_a_child_is_ready(worker_process):
     assert "Use a higher value for --for" in process.output
 
 
+def start_busy_worker(worker_process, announcement, *arguments, env=None):
+    """Return a timed worker that is running a job, which waits for the announcement's release."""
+
+    def has_started_job_or_exited():
+        return not (announcement.is_silent() and process.is_running)
+
+    tasks.announce_then_wait.dispatch(announcement.path)
+    for duration in DURATIONS[-2:]:
+        process = worker_process(f"--for={duration}s", *arguments, env=env)
+        eventually(has_started_job_or_exited)
+        if not announcement.is_silent():
+            return process
+    raise AssertionError(f"The job never started:\n{process.output}")
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="No connection to lose")
 @pytest.mark.parametrize("fault", ["refuse", "drop_traffic", "cut"])
@@ -116,12 +132,10 @@ def test_warns_if_the_time_is_up_before_a_child_is_ready(worker_process):
 def test_exit_code_reports_only_a_lasting_outage(
     worker_process, announcement, mode, fault
 ):
-    tasks.announce_then_wait.dispatch(announcement.path)
     with proxied() as (proxy, environment):
-        process = worker_process(
-            mode, "--for=8s", "--shutdown-timeout=1", env=environment
+        process = start_busy_worker(
+            worker_process, announcement, mode, "--shutdown-timeout=1", env=environment
         )
-        announcement.wait()
         getattr(proxy, fault)()
         is_lasting = fault != "cut"
         assert process.wait() == int(is_lasting), process.output
@@ -130,9 +144,9 @@ def test_exit_code_reports_only_a_lasting_outage(
 
 @pytest.mark.slow
 def test_locked_job_is_not_an_outage(worker_process, announcement):
-    tasks.announce_then_wait.dispatch(announcement.path)
-    process = worker_process("--in-process", "--for=5s", "--shutdown-timeout=0")
-    announcement.wait()
+    process = start_busy_worker(
+        worker_process, announcement, "--in-process", "--shutdown-timeout=0"
+    )
     with transaction.atomic():
         Job.objects.update(priority=1)
         assert process.wait() == 0, process.output

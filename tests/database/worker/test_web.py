@@ -19,7 +19,7 @@ from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 from django.test import Client
 
-from django_leasequeue import every, signals, urls
+from django_leasequeue import clock, every, signals, urls
 from django_leasequeue.models import TimedWorker, Worker
 from django_leasequeue.views import RunJobsView
 from django_leasequeue.worker import threads, timed, web
@@ -35,7 +35,7 @@ from tests.support.helpers import DEADLINE, eventually, paused, together
 from tests.support.processes import ROOT
 from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
 from tests.support.task_runs import TASK_NAME, registered_task
-from tests.support.timed_workers import DURATIONS, HEADERS, TOKEN, call_view
+from tests.support.timed_workers import HEADERS, TOKEN, call_view
 from tests.support.workers import status_counts
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -258,6 +258,24 @@ def test_overlapping_calls_run_each_job_and_tick_once():
     assert (Effect.objects.count(), TimedWorker.objects.count()) == (20, 1)
 
 
+@contextmanager
+def time_is_up_when(condition):
+    """Skip the rest of a call's duration as soon as `condition(worker)` is true."""
+
+    def start(thread):
+        ends_at = clock.now() + thread.options.duration
+        threading.Thread.start(thread)
+        worker = eventually(lambda: thread._worker)
+        eventually(lambda: condition(worker))
+        skipped_seconds = ends_at - clock.now()
+        thread.respond_at -= skipped_seconds
+        worker.stop._time_is_up_at -= skipped_seconds
+        eventually(lambda: worker.stop.is_requested)
+
+    with mock.patch.object(web._WorkerThread, "start", start):
+        yield
+
+
 def test_loop_continues_in_the_next_call():
     seen = []
 
@@ -269,10 +287,8 @@ def test_loop_continues_in_the_next_call():
 
     with registered_task(loop, takes_context=True):
         JobFactory(task=TASK_NAME, args=[])
-        for duration in DURATIONS:
-            report = call_view(duration=duration, shutdown_timeout=DEADLINE)
-            if seen:
-                break
+        with time_is_up_when(lambda worker: seen):
+            report = call_view(shutdown_timeout=DEADLINE)
         assert (report, seen) == ({"status": "time_up", "released": 1}, [0])
         assert call_view() == {"status": "drained", "succeeded": 1}
     assert seen == [0, 1, 2, 3, 4]
@@ -280,21 +296,15 @@ def test_loop_continues_in_the_next_call():
 
 def test_job_that_outlives_the_request_keeps_its_lease_and_its_thread(announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path, "late").job
-    for duration in DURATIONS:
-        options = {"duration": duration, "shutdown_timeout": 0.5, "threads": 1}
-        report = call_view(**options)
-        if not announcement.is_silent():
-            break
-    assert report == {"status": "time_up", "running": 1}
-    # An earlier call may have claimed the job, and had no time left to start it.
-    job.refresh_from_db()
-    claims = job.claims
+    options = {"shutdown_timeout": 0, "threads": 1}
+    with time_is_up_when(lambda worker: announcement.wait()):
+        assert call_view(**options) == {"status": "time_up", "running": 1}
     assert call_view(**options) == {"status": "busy", "running": 1}
     assert call_view() == {"status": "drained"}
     announcement.release()
     eventually(lambda: status_counts() == {"succeeded": 1})
     job.refresh_from_db()
-    assert (job.result, job.claims) == ("late", claims)
+    assert (job.result, job.claims) == ("late", 1)
 
 
 def test_goes_on_after_a_timeout_and_sys_exit():
@@ -385,8 +395,11 @@ def test_outage_after_the_start_is_an_error():
 @pytest.mark.slow
 def test_outage_with_an_unstored_outcome_is_an_error_until_it_ends():
     tasks.add.dispatch(1, 2)
-    options = {"duration": 4, "shutdown_timeout": 1, "threads": 1}
-    with outage_after(Claimer, "claim"):
+    options = {"shutdown_timeout": 0, "threads": 1}
+    with (
+        outage_after(Claimer, "claim"),
+        time_is_up_when(lambda worker: worker.has_lost_database),
+    ):
         for _ in range(2):
             assert call_view(**options)["status"] == "error"
     eventually(lambda: status_counts() == {"succeeded": 1})
