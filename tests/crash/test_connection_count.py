@@ -15,6 +15,7 @@ from django_leasequeue.checks.connection_limit import (
 )
 from django_leasequeue.models import Job, RunCount, Schedule, Tally
 from tests import tasks
+from tests.settings import USES_PSYCOPG2
 from tests.support.helpers import eventually
 from tests.support.tasks import connection_tasks
 from tests.support.workers import gate
@@ -76,7 +77,7 @@ def test_busy_worker_stays_within_its_computed_maximum(
         eventually(Job.objects.filter(progress__isnull=False).exists)
         eventually(lambda: Tally.objects.exists() and RunCount.objects.exists())
         counts = count_max_connections(connection, read_live_processes("default"))
-        own = 3 if connection.vendor == "postgresql" else 2
+        own = 3 if connection.vendor == "postgresql" and not USES_PSYCOPG2 else 2
         assert counts == {
             "threads": 2,
             "callbacks": 2,

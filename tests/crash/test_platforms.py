@@ -10,6 +10,7 @@ from django.db import connection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from tests import tasks
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
 from tests.support.notify_listeners import listener_pids
@@ -34,6 +35,7 @@ def wait_for_success(process, job):
 @pytest.mark.parametrize(
     "arguments", [[], pytest.param(["--in-process"], marks=pytest.mark.slow)]
 )
+@skip_with_psycopg2
 def test_windows_runs_jobs_in_process(worker_process, arguments):
     """A dispatch wakes the idle worker. The poll interval is too long for a poll to
     find the job.

@@ -66,7 +66,10 @@ def check_cost(table, kind, log):
     lap = log.take_shortest_lap()
     cost = len(lap), sum(statement.commits for statement in lap)
     listing = "\n".join(map(str, lap))
-    expected = table[kind][DATABASES.index(settings.DATABASE)]
+    statements, commits = table[kind][DATABASES.index(settings.DATABASE)]
+    if settings.USES_PSYCOPG2 and table is RUN and kind == "atomic":
+        statements += 1  # psycopg 3 sets the isolation level as part of BEGIN.
+    expected = statements, commits
     assert cost == expected, f"{kind!r} costs {cost}; * marks a commit:\n{listing}"
 
 

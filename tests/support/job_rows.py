@@ -16,6 +16,7 @@ from django_leasequeue.models.job import Expiry
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
+from tests.settings import USES_PSYCOPG2
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, new_connection, paused
 
@@ -218,11 +219,12 @@ def capture_statements(using="default"):
 def prepend_statement(execute, sql, params, many, context):
     """Execute `sql` with another statement prepended to it, as django-pgtrigger does."""
     status = context["connection"].connection.info.transaction_status
-    if status.name == "INERROR":
+    if status == 3:  # INERROR
         return execute(sql, params, many, context)
     sql = f"SELECT SET_CONFIG('shop.user', %s, TRUE); {sql}"
     result = execute(sql, ["7", *(params or ())], many, context)
-    while context["cursor"].nextset():
+    # psycopg2 keeps only the last statement's result.
+    while not USES_PSYCOPG2 and context["cursor"].nextset():
         pass
     return result
 

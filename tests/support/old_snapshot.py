@@ -4,7 +4,7 @@ import contextlib
 import uuid
 from datetime import UTC, datetime, timedelta
 
-from django.db import connection
+from django.db import connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
@@ -97,11 +97,17 @@ def count_buffers(function):
 
     def count(execute, sql, params, many, context):
         nonlocal total
-        driver = connection.connection
-        with driver.transaction() if driver.autocommit else contextlib.nullcontext():
-            [before] = driver.execute(_BUFFERS_SQL).fetchone()
+        block = (
+            transaction.atomic
+            if connection.get_autocommit()
+            else contextlib.nullcontext
+        )
+        with block(), connection.connection.cursor() as cursor:
+            cursor.execute(_BUFFERS_SQL)
+            [before] = cursor.fetchone()
             result = execute(sql, params, many, context)
-            total += driver.execute(_BUFFERS_SQL).fetchone()[0] - before
+            cursor.execute(_BUFFERS_SQL)
+            total += cursor.fetchone()[0] - before
         return result
 
     with connection.execute_wrapper(count):

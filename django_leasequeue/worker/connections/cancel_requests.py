@@ -125,6 +125,7 @@ def _cancel_on_postgresql(connection: Any, driver: Any) -> None:
         if hasattr(driver, "cancel_safe"):  # psycopg 3.2
             driver.cancel_safe(timeout=_CANCEL_TIMEOUT_SECONDS)
         else:
+            # psycopg2 holds the GIL until the server answers, and has no timeout for that.
             driver.cancel()
     except connection.Database.Error:
         if tag is None:

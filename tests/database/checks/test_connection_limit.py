@@ -24,6 +24,8 @@ from django_leasequeue.checks.servers import (
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.management.commands.runjobs import warn_about_connection_limit
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
+from tests.settings import USES_PSYCOPG2
+from tests.support.databases.drivers import made_up_backend_pid, skip_with_psycopg2
 from tests.support.factories import make_worker
 from tests.support.job_rows import temporary_task
 from tests.support.workers import options
@@ -34,7 +36,7 @@ on_postgresql = pytest.mark.skipif(
 on_servers = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="SQLite has no limit on connections"
 )
-OWN = 3 if connection.vendor == "postgresql" else 2
+OWN = 3 if connection.vendor == "postgresql" and not USES_PSYCOPG2 else 2
 PROCESS = WorkerProcess(
     "one", threads=4, async_tasks=50, task_names=["tests.tasks.add"]
 )
@@ -58,7 +60,7 @@ def make_current_worker(**values):
 @on_servers
 def test_sum_for_200_processes_is_the_documented_one():
     total = count(*(PROCESS._replace(supervisor=n // 8) for n in range(200))).total()
-    assert total == {"postgresql": 1427, "mysql": 1227}[connection.vendor]
+    assert total == {3: 1427, 2: 1227}[OWN]
 
 
 def test_async_tasks_callbacks_and_receivers_count_only_if_they_exist():
@@ -103,6 +105,7 @@ def test_async_tasks_callbacks_and_receivers_count_only_if_they_exist():
         (True, 4, 5),
     ],
 )
+@skip_with_psycopg2
 def test_pool_replaces_the_connections_of_jobs(pool, per_process, for_supervisor):
     with mock.patch.dict(connection.settings_dict["OPTIONS"], pool=pool):
         assert count(PROCESS) == {
@@ -203,8 +206,7 @@ def test_starting_worker_counts_itself(caplog, settings):
 def test_nothing_is_checked_behind_a_pooler():
     make_current_worker(threads=1_000_000)
     connection.close()
-    # A pooler reports a made-up backend process id to its clients.
-    with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
+    with made_up_backend_pid():
         assert not list(check_connection_limit("default"))
     connection.close()
 

@@ -18,6 +18,7 @@ from django_leasequeue.states import Blocked
 from django_leasequeue.worker.child import waiting
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import in_thread
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add, record_effect_atomically
@@ -115,6 +116,7 @@ def test_worker_reuses_plans_for_jobs_with_limits(options):
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 @pytest.mark.django_db(transaction=True)
+@skip_with_psycopg2
 def test_failure_to_discard_plans_does_not_roll_claim_back_unnoticed(monkeypatch):
     """The COMMIT of an aborted transaction raises no error."""
     dispatch(["a"])

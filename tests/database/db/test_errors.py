@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from django.db import (
     DatabaseError,
+    Error,
     IntegrityError,
     OperationalError,
     connection,
@@ -18,6 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.db.errors import in_transaction, is_lock_timeout, retry_if
 from django_leasequeue.models import Job
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.factories import JobFactory
 from tests.support.helpers import (
     DEADLINE,
@@ -415,7 +417,7 @@ def test_killed_connection(second_connection):
     skip_unless(not is_vendor("sqlite"), "SQLite has no connection to lose")
     kill(server_id(second_connection))
     for _ in range(2):
-        with pytest.raises(DatabaseError) as info:
+        with pytest.raises(Error) as info:
             run("SELECT 1", conn=second_connection)
         assert categories(info.value, second_connection) == {"lost"}
 
@@ -488,6 +490,7 @@ def test_connection_ended_by_server_timeout(second_connection, limit, begin):
     ("severity", "expected"),
     [("FATAL", {"lost"}), ("PANIC", {"lost"}), ("ERROR", set())],
 )
+@skip_with_psycopg2
 def test_fatal_severity_means_lost_connection(code, severity, expected):
     """The error is built manually, since the driver may see the disconnect before the message."""
     skip_unless(is_vendor("postgresql"), "Only PostgreSQL's errors have a severity")
@@ -630,7 +633,7 @@ def test_retry_if_uses_custom_predicate():
     ],
 )
 def test_psycopg2_has_the_sqlstate_in_pgcode(code, severity, expected):
-    """The error is built manually, since the tests run with psycopg 3."""
+    """The error is built manually, since the diagnostics of psycopg2 are read-only."""
     cause = Exception()
     cause.pgcode = code
     cause.diag = SimpleNamespace(severity_nonlocalized=severity)

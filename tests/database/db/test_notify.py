@@ -22,7 +22,7 @@ from django_leasequeue.worker.connections.statement_timeout import StatementTime
 from django_leasequeue.worker.wakeups import idle
 from django_leasequeue.worker.wakeups.idle import NotificationSleep, NotifyListenerState
 from django_leasequeue.worker.wakeups.sleeping import FALLBACK_POLL_SECONDS, Wakeup
-from tests.support.databases.drivers import skip_with_psycopg2
+from tests.support.databases.drivers import made_up_backend_pid, skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.job_rows import claim
 from tests.support.notify_listeners import (
@@ -366,7 +366,7 @@ def test_listener_reconnects_after_connection_loss(listener, caplog):
 
 
 def test_listener_polls_behind_pooler(listener):
-    with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
+    with made_up_backend_pid():
         listener.sleep(0)
         listener._listener_thread.join(DEADLINE)
     assert not listener._listener_thread.is_alive()

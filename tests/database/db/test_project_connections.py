@@ -10,6 +10,7 @@ from django.db import connection, connections, transaction
 from django_leasequeue import db
 from django_leasequeue.db.transactions import has_open_transaction
 from django_leasequeue.models import Job
+from tests.settings import USES_PSYCOPG2
 from tests.support import tour
 from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.job_rows import (
@@ -49,14 +50,19 @@ def driver_statements():
         # internal statements of virtual tables, which the trace shows as comments.
         seen[:] = [sql for sql in seen if not sql.startswith(("COMMIT", "--"))]
         return
-    is_postgres = connection.vendor == "postgresql"
     driver = connection.Database
-    base = driver.Cursor if is_postgres else driver.cursors.BaseCursor
+    is_psycopg3 = driver.__name__ == "psycopg"
+    if USES_PSYCOPG2:
+        # psycopg2's own class is written in C, and can't be patched.
+        base = type("Cursor", (driver.extensions.cursor,), {})
+        connection.connection.cursor_factory = base
+    else:
+        base = driver.Cursor if is_psycopg3 else driver.cursors.BaseCursor
     execute, cursor_class = base.execute, type(connection.connection.cursor())
 
     def record(cursor, sql, *args, **kwargs):
         assert type(cursor) is cursor_class
-        assert not (is_postgres and cursor.connection.pgconn.pipeline_status)
+        assert not (is_psycopg3 and cursor.connection.pgconn.pipeline_status)
         seen.append(sql)
         return execute(cursor, sql, *args, **kwargs)
 
@@ -137,6 +143,7 @@ def test_server_side_binding(admin_client, threshold):
         ),
     ],
 )
+@skip_with_psycopg2
 def test_dispatch_is_only_prepared_if_django_options_enable_it(options, prepared):
     with override_connection_options(**options):
         for number in range(10):

@@ -20,6 +20,7 @@ from django.test.utils import CaptureQueriesContext
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.private_api import connections as private
 from django_leasequeue.private_api import mysql, postgresql
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import together
 
 on_postgresql = pytest.mark.skipif(
@@ -231,6 +232,7 @@ def test_fileno_is_the_socket_of_the_driver():
 
 
 @on_postgresql
+@skip_with_psycopg2
 def test_driver_knows_its_pool_while_it_is_checked_out(fresh):
     assert postgresql.get_owning_pool(connection, connection.connection) is None
     fresh.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1}
@@ -276,6 +278,7 @@ def test_iterator_counts_as_a_named_cursor():
 
 
 @on_postgresql
+@skip_with_psycopg2
 def test_server_binding_cursor_prepares_statements(fresh):
     fresh.ensure_connection()
     assert postgresql.uses_psycopg3() is True
@@ -287,6 +290,7 @@ def test_server_binding_cursor_prepares_statements(fresh):
 
 
 @on_postgresql
+@skip_with_psycopg2
 def test_message_lists_hold_handlers_and_notifications(fresh):
     fresh.ensure_connection()
     driver, received = fresh.connection, []
@@ -322,6 +326,7 @@ def test_third_party_backend_may_lack_a_level_and_have_its_own_pool(fresh):
 
 
 @on_postgresql
+@skip_with_psycopg2
 def test_pool_is_recognized_under_another_vendor_name(fresh):
     fresh.vendor = "cockroachdb"
     fresh.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1}

@@ -11,6 +11,7 @@ from django.utils import timezone
 from django_leasequeue import db
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import Status
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
 from tests.support.notify_listeners import (
@@ -23,6 +24,7 @@ from tests.support.tasks.worker_tasks import pass_gate
 from tests.support.workers import SETTINGS, gate, with_worker_tasks
 from tests.tasks import add
 
+pytestmark = skip_with_psycopg2
 # The poll interval is far longer than any wait in these tests, so polling can't make one pass.
 RARE_POLL_SETTINGS = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
 

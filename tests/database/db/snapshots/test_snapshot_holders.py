@@ -28,6 +28,7 @@ from django_leasequeue.monitoring.prometheus import render_metrics
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.views import HealthView
 from tests.support.databases import private_server
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.databases.pooler import Pooler
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory
@@ -360,6 +361,7 @@ def test_writer_is_preferred_to_the_snapshots_that_it_holds_back():
 
 
 @on_postgresql
+@skip_with_psycopg2
 def test_parallel_vacuum_holds_no_snapshot():
     execute("CREATE TABLE big AS SELECT GENERATE_SERIES(1, 20000) n")
     # Sparse indexes keep the workers busy until the test ends them.

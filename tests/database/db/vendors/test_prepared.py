@@ -19,6 +19,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from tests.support.databases.drivers import made_up_backend_pid, skip_with_psycopg2
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
 from tests.support.job_rows import claim, override_connection_options, prepend_statement
@@ -27,6 +28,7 @@ from tests.tasks import add
 pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only"),
+    skip_with_psycopg2,
 ]
 
 
@@ -229,7 +231,7 @@ def test_poll_works_after_reconnect():
 
 def test_nothing_is_prepared_behind_pooler(settings, monkeypatch):
     """A pooler is detected from the backend PID or from the settings."""
-    with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
+    with made_up_backend_pid():
         assert poll_repeatedly(5) == ([], [])
     settings.LEASEQUEUE = {"POOL_MODE": "transaction"}
     assert poll_repeatedly(5) == ([], [])

@@ -196,7 +196,7 @@ def error_code(error):
     if isinstance(error, DispatchConflict):
         return "DispatchConflict"
     if DATABASE == "postgres":
-        return error.__cause__.sqlstate
+        return error.__cause__.diag.sqlstate
     return str(error.args[0])
 
 

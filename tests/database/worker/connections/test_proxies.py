@@ -18,6 +18,8 @@ from django_leasequeue.worker.connections.proxies import get_pool_mode
 from django_leasequeue.worker.connections.statement_cancel import StatementCanceller
 from tests.database.worker.connections.test_sessions import get_driver_connections
 from tests.models import Effect
+from tests.settings import USES_PSYCOPG2
+from tests.support.databases.drivers import made_up_backend_pid
 from tests.support.helpers import in_thread
 from tests.support.time_limits import SlowStatement
 
@@ -29,9 +31,8 @@ server = pytest.mark.skipif(connection.vendor == "sqlite", reason="Needs a serve
 
 @pytest.fixture
 def proxy():
-    """Give new PostgreSQL connections a made-up session id, as a proxy does."""
     connections.close_all()
-    with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
+    with made_up_backend_pid():
         yield
     connections.close_all()
 
@@ -89,8 +90,10 @@ def test_w120_and_startup_name_the_setting(proxy, settings, caplog, mode):
 @pytest.mark.parametrize("has_key", [True, False])
 def test_statement_is_cancelled_if_proxy_drops_cancel_requests(proxy, has_key):
     error = None if has_key else connection.Database.OperationalError
+    method = "cancel" if USES_PSYCOPG2 else "cancel_safe"
+    connection.ensure_connection()
     with (
-        mock.patch("psycopg.Connection.cancel_safe", side_effect=error),
+        mock.patch.object(type(connection.connection), method, side_effect=error),
         SlowStatement() as slow,
         SlowStatement("other") as unrelated,
         run_tracked(slow) as (used, thread),
@@ -112,14 +115,14 @@ def test_made_up_id_is_not_reported_to_the_supervisor(proxy, settings, mode):
 
 @postgresql
 def test_tag_is_visible_and_changes_no_result(proxy):
-    from psycopg.sql import SQL
+    from django.db.backends.postgresql.psycopg_any import sql
 
     rest = "%s::text, query FROM pg_stat_activity WHERE pid = PG_BACKEND_PID()"
     statements = [
         f"-- a report\nSELECT {rest}",
         f"/* a\n/* nested */ report */ (SELECT {rest})",
         f"SELECT {rest} {'AND TRUE ' * 500}",
-        SQL("SELECT {}").format(SQL(rest)),
+        sql.SQL("SELECT {}").format(sql.SQL(rest)),
         f"SELECT /*+ hint */ {rest}",
     ]
     with (

@@ -21,6 +21,7 @@ from django_leasequeue.worker.connections.cancel_requests import (
 from django_leasequeue.worker.connections.statement_cancel import StatementCanceller
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.models import Effect
+from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.task_runs import (
@@ -125,6 +126,7 @@ def test_cancel_on_already_open_connection_of_another_alias(limit):
         assert_times_out(connect_and_run, limit, slow)
 
 
+@skip_with_psycopg2
 def test_cancel_with_exhausted_connection_pool(limit, slow_statement):
     if connection.vendor != "postgresql":
         pytest.skip("Requires PostgreSQL's connection pool")

@@ -12,6 +12,7 @@ from django.db import DatabaseError, connection, connections, transaction
 from django_leasequeue.models import Job
 from django_leasequeue.worker.connections import statement_timeout
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from tests.support.databases.drivers import made_up_backend_pid
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread
 from tests.support.job_rows import capture_statements, claim
@@ -100,9 +101,8 @@ def test_session_is_not_configured_behind_pooler(settings):
 
     with in_thread(asked) as usual:
         assert usual.result() == "1s 4s"
-    # A pooler reports a made-up backend process id to its clients.
     with (
-        mock.patch("psycopg.ConnectionInfo.backend_pid", 1),
+        made_up_backend_pid(),
         in_thread(asked) as detected,
     ):
         assert detected.result() == "0 0"

@@ -29,6 +29,7 @@ from django_leasequeue.worker.wakeups.sleeping import (
     PollBackoff,
     Wakeup,
 )
+from tests.settings import USES_PSYCOPG2
 from tests.support.factories import make_worker
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options
@@ -336,7 +337,7 @@ def test_turns_are_no_longer_than_the_fallback_poll(
 def test_idle_strategy_for_each_database(settings, changes, settings_, expected):
     settings.LEASEQUEUE = settings_
     sleeper = idle.create_idle_sleep(options(**changes), Wakeup(), int)
-    assert type(sleeper).__name__ == expected
+    assert type(sleeper).__name__ == ("IdleSleep" if USES_PSYCOPG2 else expected)
     sleeper.close()
 
 
@@ -352,14 +353,6 @@ def test_plain_sleep_is_used_inside_caller_transaction():
 def test_plain_sleep_is_used_without_server_side_cursors(monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "DISABLE_SERVER_SIDE_CURSORS", True)
     assert type(idle.create_idle_sleep(options(), Wakeup(), int)) is idle.IdleSleep
-
-
-def test_listen_is_disabled_with_psycopg2(monkeypatch):
-    if HAS_CHANGE_MARKER:
-        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
-    assert db.can_listen(connection)
-    monkeypatch.setattr("django.db.backends.postgresql.psycopg_any.is_psycopg3", False)
-    assert not db.can_listen(connection)
 
 
 def test_busy_server_does_not_skew_calibration():
