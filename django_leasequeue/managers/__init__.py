@@ -659,10 +659,15 @@ class JobQuerySet(WorkerQuerySetMethods):
 
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    # django-stubs keeps the names that annotate() adds in this type parameter.
+    _JobT = TypeVar("_JobT", bound="Job", default="Job", covariant=True)
+
     # Type checkers can't infer the class that from_queryset() creates, so declare it
     # for them. As a side effect, they think that filter() returns a manager instead of
     # a JobQuerySet.
-    class JobManager(JobQuerySet, models.Manager["Job"]):  # pyright: ignore[reportIncompatibleMethodOverride]
+    class JobManager(JobQuerySet, models.Manager[_JobT]):  # type: ignore[misc]
         """The type of `Job.objects`: a manager with the methods of JobQuerySet."""
 else:
     JobManager = models.Manager.from_queryset(JobQuerySet, "JobManager")

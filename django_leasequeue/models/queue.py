@@ -84,8 +84,12 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
 
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar
 
-    class QueueManager(QueueQuerySet, models.Manager["Queue"]):  # pyright: ignore[reportIncompatibleMethodOverride]
+    # django-stubs keeps the names that annotate() adds in this type parameter.
+    _QueueT = TypeVar("_QueueT", bound="Queue", default="Queue", covariant=True)
+
+    class QueueManager(QueueQuerySet, models.Manager[_QueueT]):  # type: ignore[misc]
         """The type of `Queue.objects`, for type checkers."""
 else:
     QueueManager = models.Manager.from_queryset(QueueQuerySet, "QueueManager")

@@ -254,8 +254,14 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
 
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar
 
-    class ScheduleManager(ScheduleQuerySet, models.Manager["Schedule"]):  # pyright: ignore[reportIncompatibleMethodOverride]
+    # django-stubs keeps the names that annotate() adds in this type parameter.
+    _ScheduleT = TypeVar(
+        "_ScheduleT", bound="Schedule", default="Schedule", covariant=True
+    )
+
+    class ScheduleManager(ScheduleQuerySet, models.Manager[_ScheduleT]):  # type: ignore[misc]
         """The type of `Schedule.objects`, for type checkers."""
 else:
     ScheduleManager = models.Manager.from_queryset(ScheduleQuerySet, "ScheduleManager")

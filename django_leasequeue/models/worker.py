@@ -162,8 +162,12 @@ def get_worker_state(
 
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.
 if TYPE_CHECKING:
+    from typing_extensions import TypeVar
 
-    class WorkerManager(WorkerQuerySet, models.Manager["Worker"]):  # pyright: ignore[reportIncompatibleMethodOverride]
+    # django-stubs keeps the names that annotate() adds in this type parameter.
+    _WorkerT = TypeVar("_WorkerT", bound="Worker", default="Worker", covariant=True)
+
+    class WorkerManager(WorkerQuerySet, models.Manager[_WorkerT]):  # type: ignore[misc]
         """The type of `Worker.objects`, for type checkers."""
 else:
     WorkerManager = models.Manager.from_queryset(WorkerQuerySet, "WorkerManager")

@@ -7,13 +7,13 @@ from datetime import datetime
 from typing import Any, assert_type
 from uuid import UUID
 
-from django.db.models import QuerySet
+from django.db.models import F, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.jobs.rows import row_updates
 from django_leasequeue.jobs.rows.columns import JobColumns
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue, Schedule, Worker
 
 
 def misspelt_columns(rows: QuerySet[Job], job: Job) -> None:
@@ -24,6 +24,13 @@ def misspelt_columns(rows: QuerySet[Job], job: Job) -> None:
     rows.values_list("statsu")  # type: ignore[misc]
     rows.update(statsu="running")  # type: ignore[misc]
     print(job.statsu)  # type: ignore[attr-defined]
+
+
+def managers_keep_annotations() -> None:
+    Job.objects.annotate(number=F("pk")).values_list("number")
+    Queue.objects.annotate(number=F("pk")).values_list("number")
+    Schedule.objects.annotate(number=F("pk")).values_list("number")
+    Worker.objects.annotate(number=F("pk")).values_list("number")
 
 
 def helpers_keep_the_model(rows: QuerySet[Job]) -> None:

@@ -132,9 +132,9 @@ def read_last_failures(using: str, failure_counts: list[Failures]) -> list[LastF
     order = ("-finished_at", "-pk")
     newest = db.get_first_pks(rows, "leasequeue_finished", filters, 1, order)
     ids = [pk for keys in newest for pk in keys]
-    failed = rows.filter(pk__in=ids, status=Status.FAILED)
+    failed = rows.filter(pk__in=ids, status=Status.FAILED).annotate(now=DATABASE_NOW)
     records: Any = failed.values_list(
-        "queue", "task", "pk", "finished_at", DATABASE_NOW, "errors"
+        "queue", "task", "pk", "finished_at", "now", "errors"
     )
     results = []
     for queue, task, pk, at, now, errors in records:
