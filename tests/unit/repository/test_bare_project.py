@@ -20,7 +20,7 @@ from tests.support.processes import ROOT
 SETTINGS = """
 INSTALLED_APPS += ["django_leasequeue", "jobs"]
 DATABASES["default"]["OPTIONS"] = {
-    "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL",
+    "init_command": "PRAGMA journal_mode=WAL",
     "transaction_mode": "IMMEDIATE",
     "timeout": 30,
 }
