@@ -9,6 +9,8 @@ import django
 from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
+from django.db import connections
+from django.db.backends.signals import connection_created
 from django.db.models.signals import pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
@@ -38,6 +40,7 @@ class LeaseQueueConfig(AppConfig):
         from django_leasequeue import worker
         from django_leasequeue.db.schema import downgrades
         from django_leasequeue.db.schema.migration_locks import wait_for_sqlite
+        from django_leasequeue.db.timestamps import preserve_fold
         from django_leasequeue.db.transactions import save_original_database_settings
         from django_leasequeue.jobs.dispatch import immediate
         from django_leasequeue.models import fixtures
@@ -52,6 +55,10 @@ class LeaseQueueConfig(AppConfig):
         immediate.immediate_job_runner = worker.run_immediately
         immediate.eager_job_runner = _run_eagerly
         save_original_database_settings()
+        connection_created.connect(preserve_fold)
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is not None:
+                preserve_fold(connection)
         # A project's data migration dispatches with the current models, whichever of
         # the queue's migrations it depends on.
         migrate_first(self.label, "leasequeue_celery")

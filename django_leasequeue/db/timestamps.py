@@ -16,6 +16,7 @@ from django.db.models.sql.compiler import SQLCompiler
 CompiledSQL = tuple[str, Any]
 
 _DATETIME_FIELD = models.DateTimeField()
+_TIMESTAMPTZ_OID = 1184
 # Python's datetimes cover the years 1 to 9999, and time zones differ by up to a day.
 # Any instant between these two bounds can be represented in every time zone.
 _ONE_DAY = timedelta(days=1)
@@ -151,6 +152,37 @@ def normalize_to_utc(
         if _MIN_DATETIME <= value <= _MAX_DATETIME
         else min(max(value, _MIN_DATETIME), _MAX_DATETIME)
     )
+
+
+def preserve_fold(connection: Any, **_: Any) -> None:
+    """Make psycopg2 set `fold` on timestamps, as psycopg 3 does. Receives connection_created.
+
+    Django discards the UTC offset that PostgreSQL sends. Without `fold`, a time in the
+    repeated hour at the end of DST would be read an hour too early.
+    """
+    if (
+        connection.vendor != "postgresql"
+        or connection.Database.__name__ != "psycopg2"
+        or connection.timezone_name in ("UTC", None)
+        or _TIMESTAMPTZ_OID in connection.connection.string_types
+    ):
+        return
+    zone = ZoneInfo(connection.timezone_name)
+    extensions = connection.Database.extensions
+
+    def parse(text: str, cursor: Any) -> Any:
+        value = extensions.string_types[_TIMESTAMPTZ_OID](text, cursor)
+        if not isinstance(value, datetime):
+            return value
+        later = value.replace(fold=1)
+        offset = zone.utcoffset(later)
+        is_ambiguous = offset != zone.utcoffset(value)
+        if is_ambiguous and offset == datetime.fromisoformat(text).utcoffset():
+            return later
+        return value
+
+    typecaster = extensions.new_type((_TIMESTAMPTZ_OID,), "TIMESTAMPTZ", parse)
+    extensions.register_type(typecaster, connection.connection)
 
 
 def database_now(using: str) -> datetime:

@@ -19,12 +19,13 @@ from django.db.models.functions import Coalesce
 from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db.timestamps import parse_db_datetime, preserve_fold
 from django_leasequeue.fields import BrokenJSON, UTCDateTimeField
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import RetryLater
 from django_leasequeue.queues.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
-from tests.support.helpers import eventually
+from tests.support.helpers import eventually, new_connection
 from tests.support.job_rows import claim
 from tests.tasks import add
 
@@ -54,6 +55,7 @@ def _aware(settings):
 
 def _naive(settings):
     settings.USE_TZ = False
+    preserve_fold(connection)  # The connection was opened with other settings.
 
 
 def _zoned(settings):
@@ -164,6 +166,19 @@ def test_every_write_method_stores_utc(zone, write):
             this = Value(local, output_field=UTCDateTimeField())
             rows.update(run_at=Case(When(task="", then=other), default=this))
         assert raw_datetime("run_at", job) == at.strftime("%Y-%m-%d %H:%M:%S.%f")
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_repeated_hour_is_read_from_a_session_in_local_time(settings, use_tz):
+    settings.USE_TZ = use_tz
+    with new_connection() as local:
+        local.settings_dict["TIME_ZONE"] = ST_JOHNS.key if use_tz else None
+        with local.cursor() as cursor:
+            cursor.execute("SELECT %s, %s", DST_REPEATED)
+            values = cursor.fetchone()
+    assert [parse_db_datetime(value, local) for value in values] == DST_REPEATED
+    settings.USE_TZ = True
 
 
 def test_naive_times(settings):
