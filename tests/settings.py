@@ -43,7 +43,7 @@ USES_PSYCOPG2 = (
 )
 if USES_PSYCOPG2:
     # Django uses psycopg2 only if psycopg can't be imported.
-    sys.modules.update(dict.fromkeys(["psycopg", "psycopg_pool"]))
+    sys.modules["psycopg"] = sys.modules["psycopg_pool"] = None  # type: ignore[assignment]
 RUN = os.environ.get("LEASEQUEUE_TEST_RUN") or str(os.getpid())
 SQLITE_FOLDER = Path(tempfile.gettempdir()) / f"leasequeue-tests-{RUN}"
 SQLITE_OPTIONS = {

@@ -92,6 +92,7 @@ def test_worker_polls_once_per_claim_while_it_sees_jobs_with_rate():
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("options", [{}, {"rate": RATE}])
+@skip_with_psycopg2
 def test_worker_reuses_plans_for_jobs_with_limits(options):
     pks = dispatch(["%s ü"] * 12, **options)
     dispatch([None] * 1500, delay=3600)

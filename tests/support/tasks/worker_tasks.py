@@ -15,7 +15,7 @@ import threading
 import time
 from functools import partial
 
-from django.db import DatabaseError, connections, transaction
+from django.db import DatabaseError, Error, connections, transaction
 
 from django_leasequeue import Cancel, Retry, task
 from django_leasequeue.models import Job
@@ -310,7 +310,7 @@ def _write_when_released(path, name):
     _announce_and_wait(path, name)
     try:
         Effect.objects.create(name=name)
-    except DatabaseError:
+    except Error:  # psycopg2 may raise InterfaceError, which is no DatabaseError.
         _append_line(path, "lost")
         raise
 
