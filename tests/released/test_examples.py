@@ -79,6 +79,10 @@ def replace_import(match):
     ],
 )
 def test_examples_still_work(release, settings_module, tmp_path):
+    if settings_module == "tests.celery.settings":
+        pytest.importorskip(
+            "django_celery_beat", reason="`python3 -m tests` installs it."
+        )
     directory, import_log = tmp_path / "release", tmp_path / "imports.log"
     export(release.commit, directory)
     adapt(release, directory)

@@ -275,7 +275,7 @@ PSYCOPG2_TESTS = [
     *EXTRA_POSTGRES_TESTS,
     RACE_TESTS,
     *CONNECTION_LOSS_TESTS,
-    *_test_paths("crash", "frozen", "poison", "sigkill", "timeout"),
+    *_test_paths("crash", "driver", "frozen", "poison", "sigkill", "timeout"),
 ]
 # Tests that check the package's own files and don't depend on Django, Python or the database.
 PACKAGE_FILE_TESTS = _test_paths(

@@ -60,7 +60,13 @@ CORE_TESTS = {
         "database/backend/test_backend_backport.py",
         "database/private_api/",
     ],
-    PSYCOPG2: [*PROMISES],
+    PSYCOPG2: [
+        *PROMISES,
+        "crash/test_driver.py",
+        "database/db/test_errors.py",
+        "database/test_fields.py",
+        "database/worker/connections/test_session_reset.py",
+    ],
 }
 # Tests that take minutes, or need programs that only `--matrix` installs.
 LONG_TRIALS = [

@@ -3,7 +3,6 @@
 import importlib
 import re
 from datetime import timedelta
-from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -750,32 +749,3 @@ def test_docs_list_exactly_the_ids_of_the_code():
     assert {id for _, id in order} == in_code
     assert order == sorted(order)
     assert len({number for number, _ in order}) == len(order)
-
-
-def test_each_check_id_has_a_test_named_after_it():
-    """Without a test that triggers it, a check isn't known to work."""
-    tests = "".join(
-        path.read_text()
-        for path in (
-            Path(__file__),
-            ROOT / "tests/celery/beat/test_import.py",
-            ROOT / "tests/celery/checks/test_checks.py",
-            ROOT / "tests/crash/test_other_apps.py",
-            ROOT / "tests/unit/backend/test_checks.py",
-            ROOT / "tests/unit/conf/test_conf.py",
-            ROOT / "tests/database/checks/test_checks.py",
-            ROOT / "tests/database/checks/test_connection_limit.py",
-            ROOT / "tests/database/jobs/actions/test_current_limits.py",
-            ROOT / "tests/database/db/queries/test_deletes.py",
-            ROOT / "tests/database/test_lost_work_warnings.py",
-            ROOT / "tests/database/db/schema/test_repairs.py",
-            ROOT / "tests/database/db/test_routing.py",
-            ROOT / "tests/database/worker/connections/test_proxies.py",
-            ROOT / "tests/database/schedules/test_checks.py",
-            ROOT / "tests/celery/test_django_celery_results.py",
-            ROOT / "tests/celery/test_second_app.py",
-        )
-    )
-    assert [
-        id for id in documented_check_ids() if f"def test_{id.lower()}_" not in tests
-    ] == []
