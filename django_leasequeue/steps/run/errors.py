@@ -353,7 +353,11 @@ class CaughtErrors:
             # and raises after the loop.
             return all(
                 item.loop.has_ended
-                and (caught.is_collected or item.name in self._steps.totals)
+                and (
+                    caught.is_collected
+                    or item.failure_variable
+                    or item.name in self._steps.totals
+                )
                 for item in done_items
             ) and (caught.is_collected or not self._is_long_past(caught))
         return not (

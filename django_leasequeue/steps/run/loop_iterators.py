@@ -37,6 +37,7 @@ class _BaseIterator:
     def _note_caller(self, frame: FrameType) -> None:
         """Remember the code that iterates, and notice the variables in which it keeps totals."""
         consumers = _get_consumers(frame)
+        self._empty_variables -= self._loop.watch_failures(consumers[-1])
         if not self._callers:
             self._empty_variables = frames.get_empty_variables(consumers[-1])
         elif self._empty_variables and consumers[-1].f_code is self._callers[-1]:

@@ -10,12 +10,14 @@ A later run skips the items that are done, and enters only these again:
 - An item at which the task left the loop, so that it leaves in the same way and with the
   same variables.
 - An item with a failed step that has to be tried again.
+- An item whose failure the task has collected: see failed_items.py.
 """
 
 import contextlib
 import threading
 from collections.abc import Callable, Generator
 from enum import StrEnum
+from types import FrameType
 from typing import Any, NamedTuple
 
 from django.db import Error
@@ -27,6 +29,7 @@ from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import get_stored_name
 from django_leasequeue.steps.open_steps import advance_loop
 from django_leasequeue.steps.run.errors import CaughtError
+from django_leasequeue.steps.run.failed_items import FailedItems
 from django_leasequeue.steps.run.generators import (
     Mutex,
     WaitGenerator,
@@ -72,6 +75,7 @@ class Reason(StrEnum):
     BREAK = "break"
     CAUGHT_ERROR = "error"
     RETRY = "retry"
+    FAILED = "failed"
 
 
 class Revisit(NamedTuple):
@@ -111,6 +115,7 @@ class ResumableLoop:
         self.older_threads = set(threading.enumerate())
         self._item: Item | None = None
         self._revisits: dict[int, Revisit] = {}
+        self._failed = FailedItems(steps, self._stored_name)
         # The page at the position, and the keys of the chunk that starts there.
         self._page, self._chunk_keys = 0, list[str | None]()
         # The run's number of pauses when the task left the loop with `break`.
@@ -136,7 +141,10 @@ class ResumableLoop:
         yield from self._begin()
         for number, keys, reason, _ in revisits:
             self._is_break_replayed = reason == Reason.BREAK
-            yield from self._enter_again(number, keys, must_finish=True)
+            must_finish = (
+                reason != Reason.FAILED or self._failed.details[number]["has_steps"]
+            )
+            yield from self._enter_again(number, keys, must_finish)
             if reason == Reason.BREAK:
                 self._pauses_at_break = self.steps.errors.pauses
                 return
@@ -158,6 +166,7 @@ class ResumableLoop:
         with steps.reserve_name(name):
             steps.errors.note_step(name)
             yield from steps.synchronize()
+            self._failed.load()
             self._place = steps.journal.describe_place()
             record = yield from steps.journal.find(name, StepKind.LOOP)
             if record is None:
@@ -184,14 +193,19 @@ class ResumableLoop:
             self._move_to(begun.number, begun.previous_key)
 
     def _get_revisits(self) -> list[Revisit]:
-        if not self._revisits:
-            return []
-        with_errors = self.steps.errors.get_items_to_replay(self._stored_name)
-        return [
-            revisit
-            for number, revisit in sorted(self._revisits.items())
-            if revisit.reason != Reason.CAUGHT_ERROR or number in with_errors
-        ]
+        revisits = {
+            number: Revisit(number, details["keys"], Reason.FAILED, 0)
+            for number, details in self._failed.details.items()
+            if number < self._position.done
+        }
+        if self._revisits:
+            with_errors = self.steps.errors.get_items_to_replay(self._stored_name)
+            revisits |= {
+                number: revisit
+                for number, revisit in self._revisits.items()
+                if revisit.reason != Reason.CAUGHT_ERROR or number in with_errors
+            }
+        return sorted(revisits.values())
 
     def _begin(self) -> WaitGenerator:
         """Make sure that the loop has the same items as in earlier runs."""
@@ -295,6 +309,7 @@ class ResumableLoop:
             if self.after_item is not None:
                 yield from call_sync(self.after_item)
             self._mark_done(item)
+            yield from self._failed.save(item)
         if is_at_position and self._get_reason(number) != Reason.BREAK:
             self._move_to(number + len(keys), keys[-1])
         if is_at_position or self._get_reason(number) == Reason.RETRY:
@@ -313,6 +328,10 @@ class ResumableLoop:
         total = self._position.total and max(self._position.total, done)
         self._position = self._position._replace(done=done, total=total, key=key)
         self._chunk_keys = []
+
+    def watch_failures(self, frame: FrameType) -> set[str]:
+        """Call FailedItems.watch() for the current item."""
+        return self._failed.watch(frame, self._item)
 
     def note_totals(self, variables: set[str]) -> None:
         """Note variables that a finished item has changed, and whose values a later run lacks."""
