@@ -5,6 +5,7 @@ import io
 import json
 import re
 import subprocess
+from collections import Counter
 from smtplib import SMTPServerDisconnected
 from unittest import mock
 
@@ -15,6 +16,7 @@ from django.contrib.auth.models import User
 from django.core import mail
 from django.core.files.uploadedfile import SimpleUploadedFile
 
+from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
 from django_leasequeue.views import MetricsView
@@ -60,6 +62,23 @@ def test_welcome_mail_is_committed_with_the_user_and_retried(page, rf):
         run_jobs()
     run_jobs(through=60)
     assert [message.to for message in mail.outbox] == [["ann@example.com"]]
+
+
+def test_billing_survives_a_crash_an_outage_and_a_second_start(page):
+    page.run("Monthly billing")
+    charge = page.shop.payments.charge
+    charge.side_effect = [OSError, "ch_2", *[OSError] * 7, "ch_1"]
+    page.shop.tasks.bill_sellers.dispatch()
+    with simulate_crash(after="sellers"):
+        run_jobs()
+    with pytest.raises(JobFailed):
+        run_jobs(through=86400)
+    Job.objects.filter(status="failed").retry()
+    run_jobs()
+    page.shop.tasks.bill_sellers.dispatch()
+    run_jobs()
+    keys = Counter(call.kwargs["idempotency_key"] for call in charge.mock_calls)
+    assert list(keys.values()) == [9, 1]
 
 
 @pytest.fixture
