@@ -233,7 +233,7 @@ class RunTimeLimit:
         return now + _OVERDUE_POLL_SECONDS
 
     async def aend_programs(self, job: ClaimedJob) -> None:
-        """End the programs of an `async def` task that has timed out."""
+        """End the programs of an `async def` task that was cut short."""
         if has_running_programs(job):
             # Have the process replaced, since a global may refer to one of the programs.
             self._on_thread_interrupt()

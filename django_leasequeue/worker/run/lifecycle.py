@@ -18,6 +18,7 @@ from django_leasequeue.tasks.values.arguments import (
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.interruption.program_marks import set_thread_owner
+from django_leasequeue.worker.interruption.programs import has_running_programs
 from django_leasequeue.worker.run import leftover_state
 from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.run.middleware import get_middleware_stack
@@ -94,10 +95,24 @@ class RunLifecycle:
             set_thread_owner(self._previous_thread_owner)
         origins.restore_dispatch_origin(self._previous_origin)
 
-    def should_end_programs(self, outcome: Outcome) -> bool:
-        """Return whether the task has started programs, and was cut short."""
-        was_stopped = self.context.was_interrupted and type(outcome) is not Succeeded
-        return self.job.has_programs and (self.context.limit.is_exceeded or was_stopped)
+    def prepare_to_end_programs(self, outcome: Outcome) -> bool:
+        """Return whether the task has left programs that must end, as it was cut short.
+
+        A lost lease doesn't end programs before the task does. Nothing interrupts that
+        task, so it could use partial output, or wait forever for a multiprocessing.Pool.
+        """
+        job, context = self.job, self.context
+        if not job.has_programs:
+            return False
+        is_unsuccessful = type(outcome) is not Succeeded
+        if is_unsuccessful and context.told_why and has_running_programs(job):
+            # A global may refer to one of the programs.
+            if replace := leftover_state.replace_process:
+                replace(f"job {job.id} lost its lease and left programs running")
+            return True
+        return context.limit.is_exceeded or (
+            is_unsuccessful and context.was_interrupted
+        )
 
     def discard_connections_if_unsafe(self, connections: JobConnections) -> None:
         """Keep the next job from reusing connections whose state is unknown."""

@@ -137,7 +137,7 @@ def _execute_in_thread(run: RunLifecycle) -> Outcome:
                 outcome = async_to_sync(_await_async_task)(run)
             else:
                 outcome = _call_sync_task(run)
-        if run.should_end_programs(outcome):
+        if run.prepare_to_end_programs(outcome):
             end_programs(run.job)
         run.discard_connections_if_unsafe(job_connections)
     return run.check_transactions(outcome, job_connections)
@@ -154,7 +154,7 @@ async def _execute_in_event_loop(
         # cancelling this coroutine.
         running = asyncio.create_task(_await_async_task(run, asyncio.current_task()))
         outcome = await running
-        if run.should_end_programs(outcome):
+        if run.prepare_to_end_programs(outcome):
             await limit.aend_programs(run.job)
         run.discard_connections_if_unsafe(job_connections)
     return run.check_transactions(outcome, job_connections)

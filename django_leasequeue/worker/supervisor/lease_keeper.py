@@ -164,7 +164,13 @@ class LeaseKeeper:
         claims = self._lease_table.remove_child(child)
         self._orphaned_jobs.append(
             OrphanedJobs(
-                child, claims, crash_reason, timed_out_runs, started_jobs, stalled_jobs
+                child,
+                claims,
+                crash_reason,
+                timed_out_runs,
+                started_jobs,
+                stalled_jobs,
+                self._lease_table.pop_lost_runs(child),
             )
         )
         self._wakeup.wake()
@@ -234,6 +240,8 @@ class LeaseKeeper:
         if clock.now() >= self._renewal_retry_at:
             self._chores.run_due()
         for orphans in list(self._orphaned_jobs):
+            if orphans.is_ending_programs:
+                continue
             if orphans.are_all_released or orphans.leases_have_expired:
                 self._orphaned_jobs.remove(orphans)
                 self._report_released_jobs(orphans)
@@ -288,7 +296,7 @@ class LeaseKeeper:
             # Don't count overdue leases or locked rows as lost. A lease that is overdue
             # may still be renewed by the job's own open transaction.
             lost = self._lease_table.remove_jobs(
-                claim.token, ids - renewed - overdue - busy
+                claim.token, ids - renewed - overdue - busy, are_lost=True
             )
             for reason, lost_ids in self._group_by_loss_reason(lost).items():
                 self._listener.on_leases_lost(
@@ -324,9 +332,8 @@ class LeaseKeeper:
 
     def _try_release_orphaned_jobs(self, orphans: OrphanedJobs) -> None:
         """Try to release an exited child's remaining jobs, if an attempt is due."""
-        if (
-            orphans.next_release_attempt_at <= clock.now()
-            and not orphans.are_all_released
+        if orphans.next_release_attempt_at <= clock.now() and (
+            orphans.is_ending_programs or not orphans.are_all_released
         ):
             with self._release_retry, self._statement_timeout:
                 orphans.release_jobs(self._database)

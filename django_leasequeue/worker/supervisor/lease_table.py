@@ -7,7 +7,7 @@ None.
 """
 
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Any
@@ -73,6 +73,8 @@ class LeaseTable:
         self._shortest_lease_seconds = shortest_lease
         self._lock = threading.Lock()
         self._claims_by_token: dict[UUID, HeldClaim] = {}
+        # The child of each (token, job id) that has lost its lease, but hasn't finished.
+        self._children_by_lost_run: dict[tuple[UUID, int], Any] = {}
 
     # Methods that record the children's reports.
 
@@ -112,16 +114,24 @@ class LeaseTable:
         with self._lock:
             self._claims_by_token.pop(token, None)
 
-    def remove_jobs(self, token: UUID, ids: Iterable[int]) -> set[int]:
+    def remove_jobs(
+        self, token: UUID, ids: Collection[int], *, are_lost: bool = False
+    ) -> set[int]:
         """Remove jobs that are finished or lost, and the token if it has no jobs left.
 
         Return the ids that were still tracked.
         """
         with self._lock:
+            if self._children_by_lost_run and not are_lost:
+                for pk in ids:
+                    self._children_by_lost_run.pop((token, pk), None)
             claim = self._claims_by_token.get(token)
             if claim is None or claim.leases_by_job_id is None:
                 return set()
             removed = {pk for pk in ids if claim.leases_by_job_id.pop(pk, None)}
+            if are_lost:
+                for pk in removed:
+                    self._children_by_lost_run[token, pk] = claim.child
             # `next_renewal_at` needs no update: it is already early enough for the remaining jobs.
             if not claim.leases_by_job_id:
                 del self._claims_by_token[token]
@@ -134,6 +144,15 @@ class LeaseTable:
             for claim in removed:
                 del self._claims_by_token[claim.token]
             return removed
+
+    def pop_lost_runs(self, child: Any) -> list[tuple[UUID, int]]:
+        """Remove and return a child's unfinished runs that have lost their leases."""
+        with self._lock:
+            children = self._children_by_lost_run
+            runs = [run for run in children if children[run] is child]
+            for run in runs:
+                del children[run]
+            return runs
 
     # Methods that query the held jobs.
 

@@ -45,7 +45,8 @@ class OrphanedJobs:
       Any other started job is treated as crashed only if it has been in a hung process
       before, so that no job is repeated forever.
 
-    `started_jobs` and `stalled_jobs` contain (claim token, job id) pairs.
+    `started_jobs` and `stalled_jobs` contain (claim token, job id) pairs. So does
+    `lost_runs`, whose leases were lost earlier: only their programs are left to end.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class OrphanedJobs:
         timed_out_runs: Sequence[TimedOutRun] = (),
         started_jobs: Set[tuple[UUID, int]] = frozenset(),
         stalled_jobs: Set[tuple[UUID, int]] | None = None,
+        lost_runs: Sequence[tuple[UUID, int]] = (),
     ) -> None:
         self.child, self.crash_reason = child, crash_reason
         self._stalled_jobs = stalled_jobs
@@ -81,7 +83,7 @@ class OrphanedJobs:
             (token, pk) for token, pk in started_jobs if pk in (held.get(token) or ())
         ]
         self._was_solo = len(running) == 1
-        self._program_ender = start_ending_programs(running)
+        self._program_ender = start_ending_programs([*running, *lost_runs])
         # The `clock.now()` time of the next release attempt.
         self.next_release_attempt_at = 0.0
         self._unreleased_claims = claims
@@ -95,6 +97,11 @@ class OrphanedJobs:
             expiry_times.append(clock.now() + _ASSUMED_LEASE_SECONDS)
         self._leases_expire_at = max(expiry_times, default=0.0)
         self._retry_delay = _MIN_RETRY_DELAY_SECONDS
+
+    @property
+    def is_ending_programs(self) -> bool:
+        """Whether the programs of the child's runs are still being ended."""
+        return self._program_ender.is_alive()
 
     @property
     def are_all_released(self) -> bool:
@@ -131,9 +138,9 @@ class OrphanedJobs:
         If database errors occur, the last one is raised after every token has been
         tried.
         """
-        if self._program_ender.is_alive():
+        if self.is_ending_programs:
             self._program_ender.join(_PROGRAM_WAIT_SECONDS)
-            if self._program_ender.is_alive():
+            if self.is_ending_programs:
                 return  # Let the caller renew leases in between.
         busy = [
             timed_out

@@ -92,6 +92,17 @@ def wait_for_program(directory, name):
     subprocess.run(f"{_command(directory, name)} wait", shell=True)
 
 
+@task(takes_context=True)
+def outlive_lease(context, directory, ending):
+    _start(f"trap '' TERM; {_command(directory, ending)} wait")
+    eventually(lambda: context.lease_lost)
+    Path(directory, f"{ending}_lost").write_text("1")
+    if ending == "hangs":
+        threading.Event().wait()
+    elif ending == "aborts":
+        context.check()
+
+
 @task(timeout=TIMEOUT_SECONDS)
 def start_program_in_cleanup(directory):
     try:

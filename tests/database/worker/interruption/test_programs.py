@@ -83,6 +83,44 @@ def test_programs_end_before_the_job_is_released(worker_process, directory, caus
     assert not Path(directory, "too_late").exists()
 
 
+def release_running_jobs(worker_process, directory, *endings):
+    """Return a worker whose runs have each started a program, and then lost their lease."""
+    for ending in endings:
+        job, _ = tasks.outlive_lease.dispatch(directory, ending)
+    settings = {**tasks.SETTINGS, "LEASE": 9, "SAFETY_BUFFER": 1}
+    worker = worker_process("--shutdown-timeout=0", "--threads=2", settings=settings)
+    assert get_running(directory, *endings) == list(endings)
+    Queue.objects.pause(job.queue)
+    assert Job.objects.all().force_release().released
+    for ending in endings:
+        read_pid(directory, f"{ending}_lost")
+    return worker
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["shutdown", "crash"])
+def test_programs_of_a_lost_run_end_with_its_child(worker_process, directory, cause):
+    worker = release_running_jobs(worker_process, directory, "returns", "hangs")
+    # Outcomes are reported in order, so the supervisor then knows of the return.
+    eventually(lambda: "its outcome is discarded" in worker.output)
+    wait_for_status(tasks.read_environment.using(queue="b").dispatch()[0], "succeeded")
+    if cause == "crash":
+        os.kill(worker.children()[0], signal.SIGKILL)
+    else:
+        worker.send(signal.SIGTERM)
+    eventually(lambda: not get_running(directory, "hangs"))
+    assert get_running(directory, "returns")
+    worker.kill()
+
+
+@pytest.mark.slow
+def test_programs_of_a_lost_run_end_when_it_raises(worker_process, directory):
+    worker = release_running_jobs(worker_process, directory, "aborts")
+    eventually(lambda: not get_running(directory, "aborts"))
+    eventually(lambda: "left programs running" in worker.output)
+    worker.kill()
+
+
 def test_timeout_ends_only_the_programs_of_its_run(worker_process, directory):
     tasks.wait_for_program.dispatch(directory, "neighbour")
     blocked = tasks.wait_for_program.using(timeout=tasks.TIMEOUT_SECONDS)
