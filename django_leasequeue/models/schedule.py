@@ -33,6 +33,7 @@ from django_leasequeue.schedules.times import (
 )
 from django_leasequeue.schedules.warnings import (
     get_schedule_warnings,
+    get_short_month_warnings,
     iter_option_warnings,
 )
 from django_leasequeue.tasks import registry
@@ -407,6 +408,7 @@ class Schedule(models.Model):
     def warnings(self) -> list[str]:
         """Return warnings about parts of the definition that are valid but probably mistakes."""
         warnings = get_schedule_warnings(self.kind, self.expression, self.options)
+        warnings += get_short_month_warnings(self.kind, self.expression)
         return [*warnings, *iter_option_warnings(self)]
 
     @property

@@ -54,6 +54,23 @@ def get_schedule_warnings(kind: str, expression: str, options: Any = None) -> li
     return messages
 
 
+def get_short_month_warnings(kind: str, expression: str) -> list[str]:
+    """Return a warning if a monthly cron expression names a day that some months lack.
+
+    That may be deliberate, so it is no system check, which could fail a deployment.
+    """
+    match expression.upper().split():
+        case [*_time, day, "*", "*"] if kind == CRON:
+            days = set(day.split(","))
+            if (late := days & {"29", "30", "31"}) and not days & {"28", "L"}:
+                text = _(
+                    "Day %(day)s is skipped in months that are shorter. For the last day of "
+                    "every month, write L as the day of month."
+                )
+                return [text % {"day": max(late)}]
+    return []
+
+
 def iter_option_warnings(schedule: "Schedule") -> Iterator[str]:
     """Yield a warning for each option of a schedule that another option cancels out."""
     if schedule.missed == MISSED_ALL and schedule.overlap == OVERLAP_SKIP:

@@ -27,7 +27,11 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue import db
 from django_leasequeue.states import FINAL, Status, StepKind
-from django_leasequeue.steps.lookups import OPEN_WAIT, UNRECEIVED_SIGNAL
+from django_leasequeue.steps.lookups import (
+    OPEN_WAIT,
+    UNRECEIVED_SIGNAL,
+    filter_recorded_steps,
+)
 from django_leasequeue.utils.time_formats import format_local_time
 
 if TYPE_CHECKING:
@@ -81,9 +85,13 @@ def current_wait_expression(column: str = "name") -> Case:
 
 def get_steps_with_result_prefix(job: Job) -> QuerySet[StepWithResultPrefix]:
     """Return the job's steps with only the start of each result's JSON, as `result_prefix`."""
-    head = Left(F("result"), MAX_STEP_RESULT_CHARS + 1, output_field=TextField())
     shown = job.steps.using(job._state.db).exclude(kind=StepKind.ITEMS.value)
-    steps = shown.annotate(result_prefix=head).defer("result", "details")
+    return _with_result_prefix(shown)
+
+
+def _with_result_prefix(steps: QuerySet[Step]) -> QuerySet[StepWithResultPrefix]:
+    head = Left(F("result"), MAX_STEP_RESULT_CHARS + 1, output_field=TextField())
+    steps = steps.annotate(result_prefix=head).defer("result", "details")
     return cast("QuerySet[StepWithResultPrefix]", steps)
 
 
@@ -125,6 +133,16 @@ def format_loop_counts(step: StepWithResultPrefix) -> dict[str, int | str]:
     return {
         k: "?" if count is None else count for k, count in get_loop_counts(step).items()
     }
+
+
+def describe_loops(rows: QuerySet[Job], ids: list[int], limit: int) -> list[str]:
+    """Return the name and progress of the first `limit` loops of these jobs."""
+    loops = filter_recorded_steps(rows, ids).filter(kind=StepKind.LOOP.value)
+    progress = _("%(done)s of %(total)s done")
+    return [
+        f"{remove_kind_prefix(loop.name)} ({progress % format_loop_counts(loop)})"
+        for loop in _with_result_prefix(loops).order_by("pk")[:limit]
+    ]
 
 
 def describe_step_state(step: StepWithResultPrefix, job: Job, now: datetime) -> str:

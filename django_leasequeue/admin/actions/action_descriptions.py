@@ -5,7 +5,7 @@
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django.contrib.admin.models import CHANGE, DELETION
@@ -226,6 +226,15 @@ RESUME_ACTION = JobAction(
             "%(count)d jobs were not changed, since a job that they follow was removed or stays "
             "unsuccessful: %(jobs)s.",
             "count",
+        ),
+    },
+)
+CONTINUE_ACTION = replace(
+    RESUME_ACTION,
+    result_messages={
+        **RESUME_ACTION.result_messages,
+        "retried": ngettext_lazy(
+            "%(count)d job will continue.", "%(count)d jobs will continue.", "count"
         ),
     },
 )

@@ -51,7 +51,10 @@ class SignalForm(forms.Form):
         label=_("Value"),
         required=False,
         widget=forms.Textarea({"rows": 4}),
-        help_text=_('JSON, such as true, 42 or "text". An empty field sends None.'),
+        help_text=_(
+            "Enter the JSON value that the task expects. An empty field sends None. If a "
+            "wrong value fails the job, the job has to start over to get another."
+        ),
     )
     # The job's round when the form was opened. A restarted job waits for a new signal,
     # which a form that is submitted again must not send.

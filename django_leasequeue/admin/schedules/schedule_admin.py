@@ -37,7 +37,10 @@ from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import is_declared_in_code
 from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.schedules.listing import preview
-from django_leasequeue.schedules.warnings import get_schedule_warnings
+from django_leasequeue.schedules.warnings import (
+    get_schedule_warnings,
+    get_short_month_warnings,
+)
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.tracebacks import safe_str
@@ -308,7 +311,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         ]
         context = {
             "firings": firings,
-            "warnings": get_schedule_warnings(schedule.kind, schedule.expression),
+            "warnings": get_schedule_warnings(schedule.kind, schedule.expression)
+            + get_short_month_warnings(schedule.kind, schedule.expression),
             "tz": schedule.tz,
             "zone": get_current_timezone_name(),
         }

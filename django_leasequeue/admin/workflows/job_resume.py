@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.actions.action_descriptions import (
+    CONTINUE_ACTION,
     RESUME_ACTION,
     RETRY_ACTION,
     JobAction,
@@ -46,6 +47,7 @@ from django_leasequeue.jobs.actions.retry_warnings import find_outdated_jobs
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
+from django_leasequeue.steps.reports import describe_loops
 from django_leasequeue.steps.resuming import (
     list_completed_step_names,
     list_jobs_with_steps,
@@ -159,7 +161,8 @@ class JobResumeAdmin(JobActionsAdmin):
         limit, names = MAX_ITEMS_IN_SUMMARY, []
         # A step's name may contain the task's data.
         if self.has_see_arguments_permission(request):
-            names = list_completed_step_names(get_job_table(), ids[:limit], limit)
+            names = describe_loops(get_job_table(), ids[:limit], limit)
+            names += list_completed_step_names(get_job_table(), ids[:limit], limit)
         return {"jobs": _summarize_ids(ids), "names": names}
 
     # --- Views
@@ -312,7 +315,8 @@ class JobResumeAdmin(JobActionsAdmin):
         for batch in sorted_id_batches(result.retried):
             changed = list(rows.filter(pk__in=batch).order_by().only("task"))
             self._log_changed_jobs(request, RESUME_ACTION, "retried", changed)
-        self._show_result_messages(request, RESUME_ACTION, get_ids_by_outcome(result))
+        action = CONTINUE_ACTION if keep_steps else RESUME_ACTION
+        self._show_result_messages(request, action, get_ids_by_outcome(result))
         if not any(result):
             text = _("There is nothing to resume.")
             self.message_user(request, text, messages.WARNING)

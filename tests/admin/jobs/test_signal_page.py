@@ -45,7 +45,9 @@ def test_signal_needs_the_permission_and_is_sent_once(order_task, client, user):
     assert send(client, job).status_code == 403
     grant_permissions(user, "signal_job")
     assert get_url(job) in get_job_page(client, job)
-    assert 'name="name" value="approval"' in page(client, get_url(job))
+    form = page(client, get_url(job))
+    assert 'name="name" value="approval"' in form
+    assert "that the task expects" in form
 
     html = send(client, job, value='Decimal("1.10")').text
     assert "The signal “approval” was sent." in html

@@ -98,6 +98,25 @@ def test_adding_schedule_shows_upcoming_ticks(admin_client):
     assert Schedule.objects.get().next_tick > before
 
 
+@pytest.mark.parametrize(
+    ("expression", "warns"),
+    [
+        ("0 4 29 * *", True),
+        ("0 0 4 31 * *", True),
+        ("0 4 15,30 * *", True),
+        ("0 4 28,29,30,31 * *", False),
+        ("0 4 30,l * *", False),
+        ("0 4 31 DEC *", False),
+        ("30 4 1 * *", False),
+    ],
+)
+def test_day_that_some_months_lack(admin_client, expression, warns):
+    add_schedule(admin_client, expression=expression)
+    schedule = Schedule.objects.get()
+    assert ("write L" in page(admin_client, schedule_url(schedule))) == warns
+    assert bool(schedule.warnings()) == warns
+
+
 def test_dst_transition_days_are_marked(admin_client):
     add_schedule(
         admin_client,

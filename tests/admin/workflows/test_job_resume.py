@@ -62,7 +62,7 @@ def test_confirm_and_resume(admin_client, broken, source):
     assert 'value="Continue: 3 jobs"' in html
     [late] = dispatch(spec(after=broken[1]))
     Job.objects.start_after_groups()
-    assert "3 jobs will be retried." in confirm(admin_client, url, html)
+    assert "3 jobs will continue." in confirm(admin_client, url, html)
     assert states(*broken) == ["succeeded", "pending", "waiting", "waiting"]
     assert states(late) == ["cancelled"]
     assert log_entries() == [
@@ -81,7 +81,7 @@ def test_button_below_a_picture_resumes_every_branch(admin_client):
     url = page.context["resume_url"]
     html = admin_client.get(url).text
     assert listed_ids(html) == pks(*failed)
-    assert "2 jobs will be retried." in confirm(admin_client, url, html)
+    assert "2 jobs will continue." in confirm(admin_client, url, html)
 
 
 def test_followers_cancelled_while_the_page_is_open_are_resumed(admin_client):
@@ -90,7 +90,7 @@ def test_followers_cancelled_while_the_page_is_open_are_resumed(admin_client):
     html = admin_client.get(resume_url(a)).text
     assert "pending followers are included" in html
     Job.objects.start_after_groups()
-    assert "2 jobs will be retried." in confirm(admin_client, resume_url(a), html)
+    assert "2 jobs will continue." in confirm(admin_client, resume_url(a), html)
     assert "nothing to resume" in confirm(admin_client, resume_url(a), html)
     assert states(a, b) == ["pending", "waiting"]
 
@@ -173,7 +173,7 @@ def test_retry_confirmation_offers_to_resume(admin_client, broken, select_across
     html = confirm(admin_client, url, html.partition("Resume workflow instead")[0])
     expected = pks(*broken[1:], *([other] if select_across == "1" else []))
     assert listed_ids(html) == expected
-    assert f"{len(expected)} jobs will be retried" in confirm(admin_client, url, html)
+    assert f"{len(expected)} jobs will continue" in confirm(admin_client, url, html)
 
 
 def test_only_a_retry_that_leaves_followers_cancelled_warns(admin_client, broken):
@@ -219,7 +219,9 @@ def test_single_job_continues_unless_told_to_start_over(
     }
     html = admin_client.get(resume_url(job)).text
     assert html.index("Continue: 1 job") < html.index('name="start_over"')
-    confirm(admin_client, resume_url(job), html, **button)
+    assert html.count("Starting over repeats") == 1
+    result = confirm(admin_client, resume_url(job), html, **button)
+    assert ("1 job will be retried." if button else "1 job will continue.") in result
     assert outcomes(raises=False) == ["failed"]
     assert len(charges) == count
 
@@ -231,7 +233,20 @@ def test_retry_says_which_steps_it_repeats(admin_client, charged, status):
     single = admin_client.get(f"{JOBS}{job.pk}/retry/").text
     for html in single, request_action(admin_client, "retry", job):
         assert "The completed steps include: charge &lt;card&gt;" in html
+        assert f'Job ID: <a href="{JOBS}{job.pk}/change/">' in html
         assert ("Continue instead" in html) == (status == "failed")
+
+
+def test_retry_says_how_many_items_it_repeats(admin_client):
+    def bill(context):
+        for number in context.each("subscribers", [1, 2, 3]):
+            if number == 3:
+                raise OSError
+
+    with job_of(bill, max_attempts=1) as job:
+        outcomes(raises=False)
+    html = admin_client.get(f"{JOBS}{job.pk}/retry/").text
+    assert "subscribers (2 of 3 done)" in html
 
 
 def test_names_of_repeated_steps_need_permission(admin_client, charged, monkeypatch):

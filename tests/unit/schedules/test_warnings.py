@@ -46,7 +46,7 @@ def test_common_expressions_have_no_warning():
         * * * * * | * * * * * * | */7 * * * * | */60 * * * * | 0-59/60 * * * * | 5/15 * * * *
         0 */24 * * * | * */1 * * * | * 9-17 * * * | 0 8-20/12 * * * | 0 0 */2 * * | 0 0 1 */6 *
         0 0 1 * MON | 0 0 1-7 * * | 0 0 * * MON-FRI/2 | 0 0 * * MON#2 | 0 0 LW * * | 0 0 * * 5L
-        0 0 1-7 * +MON | 0 0 1 * +*/2
+        0 0 1-7 * +MON | 0 0 1 * +*/2 | 0 0 31 * *
     """.strip().replace("\n", "|")
     assert [
         line for line in lines.split("|") if get_schedule_warnings("cron", line)
