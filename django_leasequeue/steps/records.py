@@ -94,7 +94,8 @@ def read_records(rows: QuerySet[Job], job: ClaimedJob, after: str) -> list[Recor
 
     Raise JobRunAborted if the job no longer belongs to this run.
     """
-    is_from_run = Q(kind=None) | Q(attempt__gt=0) & ~Q(kind=StepKind.ITEMS.value)
+    is_page = Q(kind=StepKind.ITEMS.value, details__isnull=True)
+    is_from_run = Q(kind=None) | Q(attempt__gt=0) & ~is_page
     steps = _get_steps_of_run(rows, job).filter(is_from_run, name__gt=after)
     columns = steps.annotate(size=Length("result")).values_list(*Record._fields)
     records = [Record(*row) for row in columns.order_by("name")[:RECORDS_PER_QUERY]]

@@ -351,15 +351,11 @@ class CaughtErrors:
         if is_own_failure:
             # Go back to finished items only if the task has listed or counted their errors,
             # and raises after the loop.
+            is_listed = caught.is_collected or any(i.has_failed for i in done_items)
             return all(
-                item.loop.has_ended
-                and (
-                    caught.is_collected
-                    or item.failure_variable
-                    or item.name in self._steps.totals
-                )
+                item.loop.has_ended and (is_listed or item.name in self._steps.totals)
                 for item in done_items
-            ) and (caught.is_collected or not self._is_long_past(caught))
+            ) and (is_listed or not self._is_long_past(caught))
         return not (
             caught.record
             or caught.is_followed

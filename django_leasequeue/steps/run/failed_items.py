@@ -1,4 +1,4 @@
-"""Remember the items whose failures a task collects, in order to raise after its loop.
+"""Remember the items whose failed steps a task collects, in order to raise after its loop.
 
     for order in context.each("orders", orders):
         try:
@@ -9,12 +9,14 @@
         raise RuntimeError(failed)
 
 A later run that skipped these items would find `failed` empty, and succeed. It enters them
-again instead. That repeats their code outside of steps, so it must not happen for the items
-behind other totals, such as a count of mails. Only the task's source tells the two apart.
+again instead, and their steps raise the recorded errors. That repeats their code outside of
+steps, as the retry will. A task that tolerates its failures must not repeat anything, and only
+the source tells the two apart. Other ways to collect failures therefore get a warning.
 """
 
 import ast
 import linecache
+import re
 from collections.abc import Iterable
 from functools import lru_cache
 from types import CodeType, FrameType
@@ -22,104 +24,117 @@ from typing import Any
 
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.open_steps import replace_records
-from django_leasequeue.steps.reports import remove_kind_prefix
-from django_leasequeue.steps.run.frames import COLLECTION_TYPES
 from django_leasequeue.steps.run.generators import WaitGenerator
 from django_leasequeue.steps.run.places import Item
 from django_leasequeue.steps.run.runner import StepRunner
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+
+# Matches a condition that a single failure makes true.
+_ANY_FAILURE_RE = re.compile(r"(?:len\()?(\w+)\)?(?: > 0| != 0| is not None)?")
+_STEP_CALL_RE = re.compile(r"\.\w*step\(")
 
 
 class FailedItems:
-    """The failed items of one loop. Each has an error record under the loop's name."""
+    """The failed items of one loop, each of which has a record."""
 
     def __init__(self, steps: StepRunner, loop: str) -> None:
         self._steps, self._loop = steps, loop
-        #: The details of each record, by the item's number.
-        self.details: dict[int, dict[str, Any]] = {}
-        self._values: dict[str, Any] = {}
+        #: The keys of the items that failed in earlier runs, by the item's number.
+        self.keys: dict[int, list[str | None]] = {}
+        self._counts: dict[str, int | None] = {}
 
     def load(self) -> None:
         """Take the records from the journal."""
-        records = self._steps.journal.errors.get(self._loop, ())
-        self.details = {record.details["item"]: record.details for record in records}
+        self.keys = self._steps.journal.failed_items.get(self._loop, {})
 
     def watch(self, frame: FrameType, item: Item | None) -> set[str]:
         """Note whether the finished item has failed. `frame` asks for the next item.
 
         Return the variables that a later run will fill again.
         """
+        watched, lost = _find_failure_variables(frame.f_code, frame.f_lineno)
+        if lost and item is None:
+            warn_at_caller(
+                f"After a deploy, a crash or a retry, {min(lost)!r} lacks the failures of the "
+                "items that context.each() has finished. Dispatch a job for each item. Or catch "
+                "the errors of one step per item, only add them to a list, and follow the loop "
+                "with `if failed: raise`."
+            )
         restored = set()
-        for name in _find_failure_variables(frame.f_code, frame.f_lineno):
-            before, value = self._values.get(name), frame.f_locals.get(name)
-            has_changed = False
-            # isinstance() would evaluate lazy objects.
-            if issubclass(type(value), COLLECTION_TYPES):
-                value = len(frame.f_locals[name])
-                has_changed = type(before) is int and value > before
-            elif type(value) is int:
-                has_changed = before == value - 1
-            elif value is True or issubclass(type(value), BaseException):
-                has_changed = value is not before
-            # A flag shows only the first failure. Later ones need the error of a step.
-            if item and (has_changed or (value is True and item.errors)):
-                item.failure_variable = name
-                if value is not True or item.errors:
-                    restored.add(name)
-            self._values[name] = value
+        for name in watched:
+            value = frame.f_locals.get(name)
+            count = len(value) if type(value) is list else value
+            count = count if type(count) is int else None
+            # A flag or a dictionary needn't change with each failure.
+            may_have_grown = count is None or count != self._counts.get(name)
+            self._counts[name] = count
+            if item and _can_replay_failure(item) and value and may_have_grown:
+                item.has_failed = True
+                restored.add(name)
         return restored
 
     def save(self, item: Item) -> WaitGenerator:
-        """Record that a finished item has failed, or delete the record if it no longer does."""
-        details = None
-        if item.failure_variable:
-            details = {
-                "step": self._loop,
-                "item": item.number,
-                "keys": item.keys,
-                "has_steps": item.has_steps,
-            }
-        if details != self.details.get(item.number):
-            name = f"{StepKind.ERROR}#:{remove_kind_prefix(self._loop)}[{item.number}]"
-            columns = details and {"result": item.failure_variable, "details": details}
+        """Record that a finished item has failed, or delete the record if it has succeeded."""
+        keys = item.keys if item.has_failed else None
+        if keys != self.keys.get(item.number):
+            details = {"failed": [self._loop, item.number, keys]}
+            columns = {"details": details} if keys else None
+            name = f"failed#{item.number}:{self._loop}"
             yield from self._steps.queries.write(
-                replace_records, StepKind.ERROR, {name: columns}
+                replace_records, StepKind.ITEMS, {name: columns}
             )
 
 
+def _can_replay_failure(item: Item) -> bool:
+    # A chunk also has rows that succeeded, which the task may have deleted.
+    return len(item.keys) == 1 and any(
+        not (caught.has_fallback or caught.is_final) for caught in item.errors
+    )
+
+
 @lru_cache(maxsize=256)
-def _find_failure_variables(code: CodeType, line: int) -> set[str]:
-    """Return the variables that decide on a `raise` after the `for` statement in this line."""
+def _find_failure_variables(code: CodeType, line: int) -> tuple[set[str], set[str]]:
+    """Find the variables that this line's loop changes in `except`, and a later `if` tests.
+
+    Return those that make the task raise, and those that a later run probably can't fill.
+    """
+    watched, lost = set[str](), set[str]()
     try:
         module = ast.parse("".join(linecache.getlines(code.co_filename)))
     except SyntaxError:
-        return set()  # A deploy is overwriting the file.
-    lines = {number for _, _, number in code.co_lines()}
-    names = set()
+        return watched, lost  # A deploy is overwriting the file.
     for loop in _find([module], ast.For, ast.AsyncFor):
         if not loop.lineno <= line <= loop.iter.end_lineno:
             continue
-        in_handlers = _find(_find(loop.body, ast.ExceptHandler), ast.Name)
-        elsewhere = _get_ids(_find(loop.body, ast.Name) - in_handlers)
-        in_branches = _get_ids(_find(loop.body, ast.ExceptHandler, ast.If))
+        later_lines = {n for _, _, n in code.co_lines() if n and n > loop.end_lineno}
+        tested, fatal = set(), set()
         for guard in _find([module], ast.If):
-            is_after = guard.test.lineno in lines and guard.lineno > loop.end_lineno
-            raises = [node for node in guard.body if isinstance(node, ast.Raise)]
-            if not (is_after and raises):
-                continue
-            tested = _get_ids([guard.test])
-            names |= tested & (_get_ids(in_handlers) - elsewhere)
-            # Outside of `except`, only `if failed: raise` is unmistakable. A task may
-            # snooze because it has done some work, and expects more.
-            if isinstance(guard.test, ast.Name) and not any(
-                "Snooze" in ast.unparse(node) for node in raises
-            ):
-                names |= tested & in_branches
-    return names
+            if guard.test.lineno in later_lines:
+                tested |= _get_names(guard.test)
+                match = _ANY_FAILURE_RE.fullmatch(ast.unparse(guard.test))
+                if match and isinstance(guard.body[-1], ast.Raise):
+                    fatal.add(match[1])
+        for handler in _find(loop.body, ast.ExceptHandler):
+            source = ast.unparse(handler)
+            changed = {name for name in tested if _is_changed(name, source)}
+            can_replay = (
+                _STEP_CALL_RE.search(ast.unparse(loop))
+                and not _STEP_CALL_RE.search(source)
+                and "chunk_size" not in ast.unparse(loop.iter)
+            )
+            watched |= changed & fatal
+            lost |= changed - fatal if can_replay else changed
+    return watched, lost
 
 
-def _find(roots: Iterable[ast.AST], *types: type[ast.AST]) -> set[Any]:
-    return {node for root in roots for node in ast.walk(root) if type(node) in types}
+def _is_changed(name: str, source: str) -> bool:
+    change = r" \+?= |\.(add|append|extend|setdefault|update)\("
+    return bool(re.search(rf"^ *{name}(\[.*\]|\.\w+)?({change})", source, re.M))
 
 
-def _get_ids(roots: Iterable[ast.AST]) -> set[str]:
-    return {node.id for node in _find(roots, ast.Name)}
+def _find(roots: Iterable[ast.AST], *types: type[ast.AST]) -> list[Any]:
+    return [node for root in roots for node in ast.walk(root) if type(node) in types]
+
+
+def _get_names(root: ast.AST) -> set[str]:
+    return {node.id for node in _find([root], ast.Name)}

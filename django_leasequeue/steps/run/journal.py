@@ -52,6 +52,8 @@ class Journal:
         #: How many of each signal's timeouts this run has passed.
         self.passed_timeouts = Counter[str]()
         self.begun_items: dict[str, BegunItem] = {}
+        #: The keys of each loop's failed items, by number. See failed_items.py.
+        self.failed_items: dict[str, dict[int, list[str | None]]] = {}
         #: The newest record of a step or signal, and that of a sleep or signal.
         self.last_step = self.last_pause = Record(0, "")
         self._scopes_with_waits: set[str] = set()
@@ -90,9 +92,13 @@ class Journal:
     def _index(self, records: list[Record]) -> None:
         errors, timeouts = defaultdict(list), Counter[str]()
         begun_items: dict[str, BegunItem] = {}
+        failed_items = defaultdict[str, dict[int, list[str | None]]](dict)
         for record in records:
             if record.kind == StepKind.ERROR:
                 errors[record.details["step"]].append(record)
+            elif record.kind == StepKind.ITEMS:
+                loop, number, keys = record.details["failed"]
+                failed_items[loop][number] = keys
             elif record.has_timed_out:
                 signal = remove_kind_prefix(record.name)
                 timeouts[signal] += 1
@@ -112,6 +118,7 @@ class Journal:
                 )
         self.records = {record.name: record for record in records}
         self.errors, self.begun_items = errors, begun_items
+        self.failed_items = failed_items
         self._records_with_results = [record for record in records if record.size]
         self._records_in_failed_steps = defaultdict(list)
         for record in self._records_with_results:

@@ -141,10 +141,7 @@ class ResumableLoop:
         yield from self._begin()
         for number, keys, reason, _ in revisits:
             self._is_break_replayed = reason == Reason.BREAK
-            must_finish = (
-                reason != Reason.FAILED or self._failed.details[number]["has_steps"]
-            )
-            yield from self._enter_again(number, keys, must_finish)
+            yield from self._enter_again(number, keys, must_finish=True)
             if reason == Reason.BREAK:
                 self._pauses_at_break = self.steps.errors.pauses
                 return
@@ -194,8 +191,8 @@ class ResumableLoop:
 
     def _get_revisits(self) -> list[Revisit]:
         revisits = {
-            number: Revisit(number, details["keys"], Reason.FAILED, 0)
-            for number, details in self._failed.details.items()
+            number: Revisit(number, keys, Reason.FAILED, 0)
+            for number, keys in self._failed.keys.items()
             if number < self._position.done
         }
         if self._revisits:

@@ -50,8 +50,8 @@ class Item(Scope):
     keys: list[str | None]
     has_steps: bool = False
     is_done: bool = False
-    #: The variable in which the task has collected the item's failure. See failed_items.py.
-    failure_variable: str | None = None
+    #: Whether the task will raise because of this item. See failed_items.py.
+    has_failed: bool = False
 
     @property
     def stored_value(self) -> Any:

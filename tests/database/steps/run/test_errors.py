@@ -131,6 +131,7 @@ def test_error_that_ends_the_attempt_after_a_cleanup_is_retried(replacement):
     assert service.calls == ["charge", "alert", "charge"]
 
 
+@pytest.mark.filterwarnings("ignore:.*lacks the failures")
 @pytest.mark.parametrize("uses_each", [False, True])
 @pytest.mark.parametrize("ending", ["names", "count", "first", "last", "group"])
 def test_collected_errors_are_retried(ending, uses_each):

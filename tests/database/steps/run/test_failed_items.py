@@ -9,8 +9,7 @@ import pytest
 from django_leasequeue import Snooze
 from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
-from tests.models import Effect
-from tests.support.long_work import Service, create_rows, finish, job_of
+from tests.support.long_work import Service, finish, job_of
 
 NAMES = list("abcde")
 FAULTS = pytest.mark.parametrize(
@@ -73,12 +72,12 @@ def keep_the_last_error(context, service):
 
 def nest_loops(context, service):
     failed = {}
-    for chunk in context.each("names", NAMES, chunk_size=2):
-        for name in context.each(f"chunk:{chunk[0]}", chunk):
+    for chunk in context.each("names", ["ab", "cd", "e"]):
+        for name in context.each(f"chunk:{chunk}", list(chunk)):
             try:
                 context.step(name, service, name)
             except OSError as error:
-                failed[name] = str(error)
+                failed.setdefault(str(error), []).append(name)
     if failed:
         raise RuntimeError(failed)
 
@@ -131,40 +130,88 @@ def test_continuing_repeats_only_the_collected_failures(fault):
         job.resume(keep_steps=True)
         run_jobs()
     assert "".join(service.calls) == "abcdeb"
-    assert [step.result for step in job.steps.filter(kind="error")] == ["KeyError"]
+    assert not job.steps.filter(name__startswith="failed")
 
 
-def test_loop_without_steps_retries_the_failed_rows_that_still_match():
-    create_rows(NAMES)
-    service = Service(a=[OSError(), OSError()], b=[OSError()], c=[OSError()])
+def test_counted_failures_are_retried_although_the_loop_has_slept():
+    service = Service(a=[OSError()])
 
     def task(context):
-        failed = []
-        for row in context.each("rows", Effect.objects.exclude(pid=7)):
-            try:
-                service(row.name)
-            except OSError:
-                failed.append(row.pk)
-        Effect.objects.filter(name="b").update(pid=7)
-        if failed:
-            raise RuntimeError(failed)
-
-    finish(task, max_attempts=3)
-    assert "".join(service.calls) == "abcdeaca"
-
-
-@FAULTS
-def test_failure_that_a_step_has_returned_fails_every_attempt(fault):
-    def task(context):
-        failed = []
+        failed = 0
         for name in context.each("names", NAMES):
-            if context.step(name, str.upper, name) == "B":
-                failed.append(name)
+            try:
+                context.step(name, service, name)
+            except OSError:
+                failed += 1
+            context.sleep(name, 1)
         if failed:
-            raise RuntimeError(failed)
+            raise RuntimeError
 
-    with pytest.raises(JobFailed, match=r"\['b'\]"), fault():
-        finish(task, max_attempts=2)
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == "abcdea"
+
+
+def use_no_step(context, service):
+    failed = []
+    for name in context.each("names", NAMES):
+        try:
+            service(name)
+        except OSError:
+            failed.append(name)
+    if failed:
+        raise RuntimeError
+
+
+def tolerate_some(context, service):
+    stats = {"failed": 0}
+    for name in context.each("names", NAMES):
+        try:
+            context.step(name, service, name)
+        except OSError:
+            stats["failed"] += 1
+            service("report")
+    if stats["failed"] > 100:
+        raise RuntimeError
+
+
+def run_a_fallback(context, service):
+    failed = []
+    for name in context.each("names", NAMES):
+        try:
+            context.step(name, service, name)
+        except OSError:
+            context.step(f"report:{name}", service, "report")
+            failed.append(name)
+    if failed:
+        raise Snooze(60)
+
+
+def use_chunks(context, service):
+    failed = []
+    for first, second in context.each("names", NAMES[:4], chunk_size=2):
+        try:
+            service(second)
+            context.step(first, service, first)
+        except OSError:
+            failed.append(first)
+    if failed:
+        raise RuntimeError
+
+
+@pytest.mark.parametrize("errors", [0, 1])
+@pytest.mark.parametrize(
+    "loop", [use_no_step, tolerate_some, run_a_fallback, use_chunks]
+)
+def test_other_ways_to_collect_failures_warn_and_repeat_nothing(loop, errors):
+    service = Service(a=[OSError()] * errors)
+
+    def task(context):
+        loop(context, service)
+
+    warning = pytest.warns(Warning, match="lacks the failures")
+    with warning, simulate_shutdown(after="names"):
+        finish(task)
+    assert set(Counter(service.calls).values()) == {1}
 
 
 def test_other_totals_repeat_no_item():
