@@ -81,13 +81,16 @@ def _wait_for_sigterm(
         return
     # The wait must not turn the error into a timeout.
     now = clock.now()
-    deadline = now + min(seconds, ((context.deadline or inf) - now) / 2)
+    deadline = (now + (context.deadline or inf)) / 2
+    # Count the polls, since a stall of the process also delays its signal handler.
+    polls_left = round(seconds / _POLL_SECONDS)
     while not context.stop_state.received_sigterm:
         if now < context.next_sigterm_wait_at:
             return
-        if clock.now() >= deadline:
-            context.next_sigterm_wait_at = deadline + _SECONDS_BETWEEN_WAITS
+        if not polls_left or clock.now() >= deadline:
+            context.next_sigterm_wait_at = clock.now() + _SECONDS_BETWEEN_WAITS
             return
+        polls_left -= 1
         yield _POLL_SECONDS
     _release(job, context, error, WORKER_SHUTDOWN)
 

@@ -1,0 +1,27 @@
+"""The wait for the worker's SIGTERM. tests/crash/test_task_signals.py sends real signals."""
+
+from itertools import count
+from unittest import mock
+
+import pytest
+
+from django_leasequeue.exceptions import JobSuspended
+from django_leasequeue.worker.interruption import sigterm
+from django_leasequeue.worker.stopping import StopState
+
+
+def test_stalled_process_still_waits_for_its_signal_handler(monkeypatch):
+    stop = StopState(wake=lambda: None)
+    context = mock.Mock(stop_state=stop, deadline=None, next_sigterm_wait_at=0)
+    polls = count(1)
+
+    def sleep(seconds):
+        stop.received_sigterm = next(polls) == 3
+
+    # A second passes between any two readings of the clock.
+    monkeypatch.setattr(sigterm, "clock", mock.Mock(now=count().__next__))
+    monkeypatch.setattr(sigterm, "time", mock.Mock(sleep=sleep))
+    monkeypatch.setattr(sigterm, "_may_release", lambda *_: True)
+    monkeypatch.setattr(sigterm, "_release", mock.Mock(side_effect=JobSuspended))
+    with pytest.raises(JobSuspended):
+        sigterm.release_on_sigterm(mock.Mock(has_programs=True), context, ValueError())
