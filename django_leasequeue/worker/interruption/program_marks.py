@@ -19,15 +19,16 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial, wraps
 from hashlib import blake2b
+from importlib.util import find_spec
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.logs import current_job
 
-if sys.platform != "win32":
+if TYPE_CHECKING or find_spec("resource"):  # Windows has no such module.
     import resource
 
 _RLIMIT_LOCKS = 10  # The resource module has no name for it.
