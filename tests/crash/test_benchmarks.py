@@ -183,8 +183,8 @@ def test_peers_benchmark():
     assert head in result.stdout
     assert "\n| raw_orm | - | - | " in result.stdout
     assert re.search(r"\n\| leasequeue \| [\d,]+ \(default\) \| \d", result.stdout)
-    if load_system("celery").missing_install_commands():
-        assert "celery is skipped: pip install " in result.stderr
+    if commands := load_system("celery").missing_install_commands():
+        assert f"celery is skipped: {commands[0]}" in result.stderr
 
 
 @pytest.mark.skipif(

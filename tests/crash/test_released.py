@@ -139,6 +139,11 @@ def run(start):
     return run
 
 
+@pytest.mark.parametrize(
+    "unpacked",
+    ["0.2.0.dev0-eeaa279", pytest.param("0.1.0", marks=pytest.mark.slow)],
+    indirect=True,
+)
 def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     start, announcement, monkeypatch, tmp_path
 ):

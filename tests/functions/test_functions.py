@@ -11,20 +11,20 @@ from tests.functions.trials import SCRIPT_SIGNALS, THREADED_MODES
 MODES = ["thread", "main_thread", "celery", "celery_thread"]
 # A shutdown signals the supervisor, a restart every process, and a kill the child.
 INTERRUPTIONS = ["time_limit", "shutdown", "restart", "kill"]
-# In the main thread, each interrupted function needs a child, so CI tries only these.
-MAIN_THREAD_CASES_IN_CI = [
+# In the main thread, each interrupted function needs a child, so all others are slow.
+DEFAULT_MAIN_THREAD_CASES = [
     ("shell_with_timeout", "main_thread", "time_limit"),
     ("pool_fork", "main_thread", "shutdown"),
     ("asyncio_program", "main_thread", "kill"),
 ]
 
 
-def runs_in_ci(name, mode, ending):
+def runs_by_default(name, mode, ending):
     if FUNCTIONS[name].library or FUNCTIONS[name].is_slow or ending == "restart":
         return False
     if ending == "end":
         return mode != "celery_thread"
-    return mode in THREADED_MODES or (name, mode, ending) in MAIN_THREAD_CASES_IN_CI
+    return mode in THREADED_MODES or (name, mode, ending) in DEFAULT_MAIN_THREAD_CASES
 
 
 def for_each_function(modes, endings):
@@ -36,7 +36,9 @@ def for_each_function(modes, endings):
     return pytest.mark.parametrize(
         ("name", "mode", "ending"),
         [
-            pytest.param(*case, marks=() if runs_in_ci(*case) else pytest.mark.slow)
+            pytest.param(
+                *case, marks=() if runs_by_default(*case) else pytest.mark.slow
+            )
             for case in cases
         ],
     )

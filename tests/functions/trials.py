@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import signal
+from glob import glob
 
 from django_leasequeue import clock
 from tests.functions.catalog import FUNCTIONS
@@ -101,9 +102,12 @@ def interrupt_jobs(box, seen, ending):
             job = box.job(number)
             if job["status"] != "running" or job["claims"] > claims[number]:
                 del claims[number]
+                running = _still_running(box, programs[number])
+                if not running:
+                    _wait_for_dying_threads(programs[number])
                 seen[calls[number]].update(
                     is_at_gate=box.gate(number, "work").has_waiter,
-                    programs=_still_running(box, programs[number]),
+                    programs=running,
                     error=_get_error(job),
                     is_redelivered=bool(job["redelivered"]),
                 )
@@ -190,6 +194,11 @@ def _get_error(job):
     if job["status"] != "failed":
         return None
     return json.loads(job["errors"])[-1]["exception_class"].rpartition(".")[2]
+
+
+def _wait_for_dying_threads(pids):
+    """Wait for the other threads of killed programs, since the last one closes the sockets."""
+    eventually(lambda: all(len(glob(f"/proc/{pid}/task/*")) <= 1 for pid in pids))
 
 
 def _still_running(box, pids, seconds=0):

@@ -71,6 +71,8 @@ class Installer:
         newest = next(filter(None, found.values()), fallback)
         self.interpreters = {newest.series: newest}
         if self.options.sample:
+            if newest.version < version_tuple(matrix.RECENT_PYTHON):
+                self.interpreters = {matrix.RECENT_PYTHON: None}
             self.interpreters[matrix.OLDEST_PYTHON] = found[matrix.OLDEST_PYTHON]
 
     def will_install_python(self, series):
@@ -84,7 +86,10 @@ class Installer:
                 self.interpreters[series] = system_packages.install_interpreter(series)
             if not self.interpreters[series]:
                 del self.interpreters[series]
-                self.record_missing(f"Python {series}: install it or micromamba")
+                message = f"Python {series} is missing. Install it, or micromamba."
+                if self.options.require_all:
+                    raise CannotInstall(message)
+                self.record_skip(message)
         if not self.interpreters:
             raise CannotInstall("None of the requested Python versions is installed.")
 

@@ -14,6 +14,8 @@ from tests.support.databases.server_programs import server_kind
 # Maps each Python version to the newest Django version that is tested with it.
 DJANGO_BY_PYTHON = {"3.11": "5.2", "3.12": "6.0", "3.13": "6.1", "3.14": "6.1"}
 OLDEST_PYTHON = next(iter(DJANGO_BY_PYTHON))
+# CI needs this Python or a later one, for the newest Django.
+RECENT_PYTHON = "3.13"
 # The databases of the default run, named as in server_programs.py.
 DATABASES = ["sqlite", "postgres", "mysql", "mariadb-11.8"]
 # The full matrix uses the newest version of each server and an older one. MariaDB 10.11
@@ -265,7 +267,9 @@ DJANGO_SPECIFIC_TESTS = _test_paths(
 PYTHON_SPECIFIC_TESTS = [
     *_test_paths("concurrency", "db/sqlite", "worker/workers"),
     *_test_paths("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
-    *_test_paths("crash", "halts", "task_signals"),
+    *_test_paths("crash", "frozen", "halts", "poison", "task_signals"),
+    "tests/concurrency/jobs/dispatch/test_dedup.py",
+    "tests/concurrency/jobs/leases",
 ]
 # The oldest Python repeats PostgreSQL's tests with the older driver.
 PSYCOPG2_PART = "psycopg2"
@@ -273,6 +277,7 @@ PSYCOPG2_TESTS = [
     *SQL_TESTS,
     *DATABASE_SPECIFIC_TESTS,
     *EXTRA_POSTGRES_TESTS,
+    *_test_paths("database", "jobs/dispatch/dispatch_transaction"),
     RACE_TESTS,
     *CONNECTION_LOSS_TESTS,
     *_test_paths("crash", "driver", "frozen", "poison", "sigkill", "timeout"),
@@ -598,12 +603,11 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
 
 def sample_parts(database, *, is_newest):
     """Return the parts from which `--sample` selects tests."""
-    if database != "sqlite":
-        return full_matrix_parts(database, is_newest=is_newest, is_oldest=False)
-    if is_newest:
+    if database == "sqlite" and is_newest:
         return default_parts(database)
-    parts = full_matrix_parts(database, is_newest=False, is_oldest=True)
-    return {**parts, "kills": [CRASH_TESTS, RACE_TESTS]}
+    return full_matrix_parts(
+        database, is_newest=is_newest, is_oldest=database == "sqlite"
+    )
 
 
 def chosen_parts(paths, database):

@@ -21,6 +21,7 @@ TARGETS = [*matrix.DATABASES, OLDEST, PSYCOPG2]
 # The core, as prefixes of test ids. README's "What it promises" runs on every target.
 PROMISES = [
     # A committed job runs at least once.
+    "database/jobs/dispatch/test_dispatch_transaction.py",
     "concurrency/jobs/leases/test_claim.py",
     "crash/test_sigkill.py::test_job_of_killed_worker_is_recovered",
     # A worker that has lost its lease can't write.
@@ -70,10 +71,9 @@ CORE_TESTS = {
 }
 # Tests that take minutes, or need programs that only `--matrix` installs.
 LONG_TRIALS = [
-    "crash/test_atomic_steps.py::test_kills[acredit_accounts-1000]",
-    "crash/test_atomic_steps.py::test_kills[credit_accounts-1000]",
     "crash/test_benchmarks.py",
     "crash/test_group_replication.py",
+    "crash/test_long_work.py::test_memory_stays_flat",
     "crash/test_other_apps.py",
 ]
 

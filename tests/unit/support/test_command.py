@@ -190,16 +190,16 @@ def test_oldest_python_runs_postgres_with_psycopg2(flag):
     assert run.name.startswith("3.11 5.2 postgres")
 
 
-def test_sample_requires_the_oldest_python(monkeypatch):
-    installed = {"3.13": Interpreter("python", (3, 13, 0))}
+@pytest.mark.parametrize(("minor", "missing"), [(11, "3.13"), (13, "3.11")])
+def test_sample_requires_the_oldest_and_a_recent_python(minor, missing, monkeypatch):
+    installed = {f"3.{minor}": Interpreter("python", (3, minor, 0))}
     monkeypatch.setattr(system_packages, "find_interpreter", installed.get)
-    session = Session(parse(["--sample=1", "--require-all", "--no-install"]))
-    session.installer.find_pythons()
-    session.installer.install_pythons()
-    assert session.installer.interpreters == installed
-    assert [message.partition(":")[0] for message in session.failures] == [
-        "Python 3.11"
-    ]
+    installer = Session(
+        parse(["--sample=1", "--require-all", "--no-install"])
+    ).installer
+    installer.find_pythons()
+    with pytest.raises(bootstrap.CannotInstall, match=f"Python {missing} is missing"):
+        installer.install_pythons()
 
 
 @pytest.mark.parametrize(
