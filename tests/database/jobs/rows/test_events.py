@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from django.db import transaction
 
 from django_leasequeue import Concurrency, dispatched_by
 from django_leasequeue.db import expressions
@@ -53,7 +54,8 @@ def test_cancel_records_event():
 def test_cancel_request_for_requeued_job_records_cancelled():
     """The job was running when cancel() read it, but is pending again."""
     job = JobFactory()
-    cancel._write_cancel_requests(Job.objects.all(), [job.pk])
+    with transaction.atomic():
+        cancel._write_cancel_requests(Job.objects.all(), [job.pk])
     assert get_events(job) == [{"kind": "cancelled"}]
 
 
