@@ -71,6 +71,7 @@ CORE_TESTS = {
 }
 # Tests that take minutes, or need programs that only `--matrix` installs.
 LONG_TRIALS = [
+    "celery/canvas/test_canvas_faults.py::test_canvases_advance_once_under_random",
     "crash/test_benchmarks.py",
     "crash/test_group_replication.py",
     "crash/test_long_work.py::test_memory_stays_flat",

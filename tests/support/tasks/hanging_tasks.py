@@ -65,7 +65,7 @@ def hold_gil(path):
     ctypes.PyDLL(None).sleep(600)
 
 
-@task(atomic=True, takes_context=True)
+@task(atomic=True, takes_context=True, timeout=250)
 def lock_own_row(context, path):
     Job.objects.select_for_update().get(pk=context.job_id)
     read_socket(path)
