@@ -4,7 +4,7 @@
     python3 -m tests --checks                         # also lint, types, package and browser
     python3 -m tests --db sqlite                      # only one database
     python3 -m tests --db mysql -- tests/database/jobs/leases/test_claim.py -k order
-    python3 -m tests --matrix                         # every version; takes well over an hour
+    python3 -m tests --matrix                         # every version; takes hours
 
 Only Python is required. The command creates its virtual environments under .venv/,
 starts private database servers, and installs missing programs if it is permitted to.
