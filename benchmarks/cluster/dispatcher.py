@@ -89,7 +89,7 @@ class Dispatcher:
                     job, outcome = Job.objects.dispatch(
                         task, args, dedup=dedup, meta={"inside": True}
                     )
-                    FloorJob.objects.create(args=[job.pk, outcome == "added"])
+                    FloorJob.objects.create(args=[job.pk, outcome.value])
                 return [(job, outcome)]
             except Error as error:
                 if not db.is_transient(error, connection):

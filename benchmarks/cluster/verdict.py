@@ -60,11 +60,15 @@ def _find_partial_transactions():
     """Return a message for each dispatcher transaction that was only partly committed."""
     jobs = dict(Job.objects.values_list("pk", "meta"))
     caller_rows = list(FloorJob.objects.values_list("args", flat=True))
-    added = {pk for pk, was_added in caller_rows if was_added}
+    added = {pk for pk, outcome in caller_rows if outcome == "added"}
+    # A replacing dispatch gives its meta to another caller's job.
+    replaced = {pk for pk, outcome in caller_rows if outcome == "replaced"}
     inside = {pk for pk, meta in jobs.items() if meta.get("inside")}
     lost = {pk for pk, _ in caller_rows} - jobs.keys()
     problems = [f"Job {pk} is missing, but its caller's row exists." for pk in lost]
-    problems += [f"Job {pk} exists without its caller's row." for pk in inside - added]
+    problems += [
+        f"Job {pk} exists without its caller's row." for pk in inside - added - replaced
+    ]
     return problems + [
         f"Job {pk} was added by another caller." for pk in added - inside
     ]
