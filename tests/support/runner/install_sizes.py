@@ -14,11 +14,11 @@ SYSTEM_MEGABYTES = {
     "python3-venv": 5,
 }
 PRIVATE_MEGABYTES = {
-    "galera": 60,
+    "galera": 5,
     "mariadb-10.11": 90,
     "mariadb-11.8": 90,
     "mysql": 410,
-    "mysql-8.4": 410,
+    "mysql-8.4": 200,
     "mysql-9": 410,
     "postgres-15": 160,
     "postgres-18": 160,
