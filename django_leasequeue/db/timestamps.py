@@ -182,7 +182,8 @@ def preserve_fold(connection: Any, **_: Any) -> None:
         return value
 
     typecaster = extensions.new_type((_TIMESTAMPTZ_OID,), "TIMESTAMPTZ", parse)
-    extensions.register_type(typecaster, connection.connection)
+    # register_type() rejects the proxy in which a pool may wrap the connection.
+    connection.connection.string_types[_TIMESTAMPTZ_OID] = typecaster
 
 
 def database_now(using: str) -> datetime:

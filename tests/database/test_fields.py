@@ -7,6 +7,8 @@ clock.
 import datetime as dt
 import time
 import uuid
+import weakref
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -179,6 +181,21 @@ def test_repeated_hour_is_read_from_a_session_in_local_time(settings, use_tz):
             values = cursor.fetchone()
     assert [parse_db_datetime(value, local) for value in values] == DST_REPEATED
     settings.USE_TZ = True
+
+
+@pytest.mark.skipif(connection.Database.__name__ != "psycopg2", reason="psycopg2 only")
+def test_repeated_hour_is_read_through_a_connection_proxy():
+    """django-db-connection-pool gives Django a proxy that forwards attributes."""
+    with new_connection() as local:
+        local.settings_dict["TIME_ZONE"] = ST_JOHNS.key
+        with local.cursor() as cursor:
+            local.connection.string_types.clear()
+            with mock.patch.object(
+                local, "connection", weakref.proxy(local.connection)
+            ):
+                preserve_fold(local)
+            cursor.execute("SELECT %s, %s", DST_REPEATED)
+            assert [value.fold for value in cursor.fetchone()] == [0, 1]
 
 
 def test_naive_times(settings):
