@@ -105,10 +105,11 @@ class RunLifecycle:
         if not job.has_programs:
             return False
         is_unsuccessful = type(outcome) is not Succeeded
-        if is_unsuccessful and context.told_why and has_running_programs(job):
-            # A global may refer to one of the programs.
-            if replace := leftover_state.replace_process:
-                replace(f"job {job.id} lost its lease and left programs running")
+        is_lost = is_unsuccessful and context.told_why
+        # A global may refer to one of the programs, so the process has to end with them.
+        replace = leftover_state.replace_process
+        if is_lost and replace and has_running_programs(job):
+            replace(f"job {job.id} lost its lease and left programs running")
             return True
         return context.limit.is_exceeded or (
             is_unsuccessful and context.was_interrupted

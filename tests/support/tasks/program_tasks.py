@@ -103,6 +103,28 @@ def outlive_lease(context, directory, ending):
         context.check()
 
 
+@task(takes_context=True)
+async def outlive_lease_async(context, directory, name):
+    await asyncio.create_subprocess_shell(f"{_command(directory, name)} wait")
+    while True:
+        context.check()
+        await asyncio.sleep(0.05)
+
+
+@cache
+def _get_converter():
+    return subprocess.Popen("cat", stdin=subprocess.PIPE, bufsize=0)
+
+
+@task(takes_context=True, max_attempts=1)
+def use_shared_program(context, directory, name):
+    _get_converter().stdin.write(b"\n")
+    Path(directory, name).write_text(str(_get_converter().pid))
+    if name == "lost":
+        eventually(lambda: context.lease_lost)
+        context.check()
+
+
 @task(timeout=TIMEOUT_SECONDS)
 def start_program_in_cleanup(directory):
     try:

@@ -121,6 +121,36 @@ def test_programs_of_a_lost_run_end_when_it_raises(worker_process, directory):
     worker.kill()
 
 
+@pytest.mark.slow
+def test_lost_async_run_ends_only_its_own_programs(worker_process, directory):
+    job, _ = tasks.outlive_lease_async.dispatch(directory, "lost")
+    tasks.outlive_lease_async.dispatch(directory, "healthy")
+    settings = {**tasks.SETTINGS, "LEASE": 9, "SAFETY_BUFFER": 1}
+    worker = worker_process("--threads=2", settings=settings)
+    assert len(get_running(directory, "lost", "healthy")) == 2
+    Queue.objects.pause(job.queue)
+    assert Job.objects.filter(pk=job.pk).force_release().released
+    eventually(lambda: not get_running(directory, "lost"))
+    wait_for_status(tasks.read_environment.using(queue="b").dispatch()[0], "succeeded")
+    assert get_running(directory, "healthy")
+    worker.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--in-process"]])
+def test_shared_program_works_after_a_lost_run(worker_process, directory, options):
+    job, _ = tasks.use_shared_program.dispatch(directory, "lost")
+    settings = {**tasks.SETTINGS, "LEASE": 9, "SAFETY_BUFFER": 1}
+    worker = worker_process("--threads=1", *options, settings=settings)
+    read_pid(directory, "lost")
+    Queue.objects.pause(job.queue)
+    assert Job.objects.all().force_release().released
+    later, _ = tasks.use_shared_program.using(queue="b").dispatch(directory, "later")
+    ended = Job.objects.filter(pk=later.pk, status__in=["succeeded", "failed"])
+    assert not eventually(ended.first).errors
+    worker.kill()
+
+
 def test_timeout_ends_only_the_programs_of_its_run(worker_process, directory):
     tasks.wait_for_program.dispatch(directory, "neighbour")
     blocked = tasks.wait_for_program.using(timeout=tasks.TIMEOUT_SECONDS)
