@@ -353,7 +353,11 @@ class CaughtErrors:
             # and raises after the loop.
             is_listed = caught.is_collected or any(i.has_failed for i in done_items)
             return all(
-                item.loop.has_ended and (is_listed or item.name in self._steps.totals)
+                (
+                    item.loop.has_ended
+                    or (item.has_failed and item.loop.failed.may_leave_early)
+                )
+                and (is_listed or item.name in self._steps.totals)
                 for item in done_items
             ) and (is_listed or not self._is_long_past(caught))
         return not (

@@ -31,6 +31,7 @@ from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 # Matches a condition that a single failure makes true.
 _ANY_FAILURE_RE = re.compile(r"(?:len\()?(\w+)\)?(?: > 0| != 0| is not None)?")
+_LIMIT_RE = re.compile(r"\b(islice|takewhile|zip)\(")
 _STEP_CALL_RE = re.compile(r"\.\w*step\(")
 
 
@@ -41,6 +42,10 @@ class FailedItems:
         self._steps, self._loop = steps, loop
         #: The keys of the items that failed in earlier runs, by the item's number.
         self.keys: dict[int, list[str | None]] = {}
+        #: Whether the task may test for failures before the loop has run out of items.
+        self.may_leave_early = False
+        #: Whether the task has collected a failure in this run.
+        self.will_raise = False
         self._counts: dict[str, int | None] = {}
 
     def load(self) -> None:
@@ -52,7 +57,9 @@ class FailedItems:
 
         Return the variables that a later run will fill again.
         """
-        watched, lost = _find_failure_variables(frame.f_code, frame.f_lineno)
+        watched, lost, self.may_leave_early = _find_failure_variables(
+            frame.f_code, frame.f_lineno
+        )
         if lost and item is None:
             warn_at_caller(
                 f"After a deploy, a crash or a retry, {min(lost)!r} lacks the failures of the "
@@ -69,7 +76,7 @@ class FailedItems:
             may_have_grown = count is None or count != self._counts.get(name)
             self._counts[name] = count
             if item and _can_replay_failure(item) and value and may_have_grown:
-                item.has_failed = True
+                item.has_failed = self.will_raise = True
                 restored.add(name)
         return restored
 
@@ -93,19 +100,25 @@ def _can_replay_failure(item: Item) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _find_failure_variables(code: CodeType, line: int) -> tuple[set[str], set[str]]:
+def _find_failure_variables(
+    code: CodeType, line: int
+) -> tuple[set[str], set[str], bool]:
     """Find the variables that this line's loop changes in `except`, and a later `if` tests.
 
-    Return those that make the task raise, and those that a later run probably can't fill.
+    Return those that make the task raise, those that a later run probably can't fill, and
+    whether the loop can end early.
     """
-    watched, lost = set[str](), set[str]()
+    watched, lost, may_leave = set[str](), set[str](), False
     try:
         module = ast.parse("".join(linecache.getlines(code.co_filename)))
     except SyntaxError:
-        return watched, lost  # A deploy is overwriting the file.
+        return watched, lost, may_leave  # A deploy is overwriting the file.
     for loop in _find([module], ast.For, ast.AsyncFor):
         if not loop.lineno <= line <= loop.iter.end_lineno:
             continue
+        may_leave = bool(
+            _find(loop.body, ast.Break) or _LIMIT_RE.search(ast.unparse(loop.iter))
+        )
         later_lines = {n for _, _, n in code.co_lines() if n and n > loop.end_lineno}
         tested, fatal = set(), set()
         for guard in _find([module], ast.If):
@@ -124,7 +137,7 @@ def _find_failure_variables(code: CodeType, line: int) -> tuple[set[str], set[st
             )
             watched |= changed & fatal
             lost |= changed - fatal if can_replay else changed
-    return watched, lost
+    return watched, lost, may_leave
 
 
 def _is_changed(name: str, source: str) -> bool:

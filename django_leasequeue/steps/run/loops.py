@@ -115,7 +115,7 @@ class ResumableLoop:
         self.older_threads = set(threading.enumerate())
         self._item: Item | None = None
         self._revisits: dict[int, Revisit] = {}
-        self._failed = FailedItems(steps, self._stored_name)
+        self.failed = FailedItems(steps, self._stored_name)
         # The page at the position, and the keys of the chunk that starts there.
         self._page, self._chunk_keys = 0, list[str | None]()
         # The run's number of pauses when the task left the loop with `break`.
@@ -139,7 +139,11 @@ class ResumableLoop:
         if self.has_ended and not revisits:
             return
         yield from self._begin()
+        postponed = []
         for number, keys, reason, _ in revisits:
+            if reason == Reason.FAILED and not self.failed.may_leave_early:
+                postponed.append((number, keys))
+                continue
             self._is_break_replayed = reason == Reason.BREAK
             yield from self._enter_again(number, keys, must_finish=True)
             if reason == Reason.BREAK:
@@ -152,6 +156,11 @@ class ResumableLoop:
             # Rows may have left the queryset since they were counted.
             self._position = self._position._replace(total=self._position.done)
             self.has_ended = True
+        # Only the run that gets past the loop needs the failures.
+        for number, keys in postponed:
+            if self.failed.will_raise and self._is_replay_too_slow():
+                break  # A later attempt enters the other items.
+            yield from self._enter_again(number, keys, must_finish=True)
         yield from self.save()
         self.steps.loops.pop(self._stored_name, None)
 
@@ -163,7 +172,7 @@ class ResumableLoop:
         with steps.reserve_name(name):
             steps.errors.note_step(name)
             yield from steps.synchronize()
-            self._failed.load()
+            self.failed.load()
             self._place = steps.journal.describe_place()
             record = yield from steps.journal.find(name, StepKind.LOOP)
             if record is None:
@@ -192,7 +201,7 @@ class ResumableLoop:
     def _get_revisits(self) -> list[Revisit]:
         revisits = {
             number: Revisit(number, keys, Reason.FAILED, 0)
-            for number, keys in self._failed.keys.items()
+            for number, keys in self.failed.keys.items()
             if number < self._position.done
         }
         if self._revisits:
@@ -306,7 +315,7 @@ class ResumableLoop:
             if self.after_item is not None:
                 yield from call_sync(self.after_item)
             self._mark_done(item)
-            yield from self._failed.save(item)
+            yield from self.failed.save(item)
         if is_at_position and self._get_reason(number) != Reason.BREAK:
             self._move_to(number + len(keys), keys[-1])
         if is_at_position or self._get_reason(number) == Reason.RETRY:
@@ -328,7 +337,7 @@ class ResumableLoop:
 
     def watch_failures(self, frame: FrameType) -> set[str]:
         """Call FailedItems.watch() for the current item."""
-        return self._failed.watch(frame, self._item)
+        return self.failed.watch(frame, self._item)
 
     def note_totals(self, variables: set[str]) -> None:
         """Note variables that a finished item has changed, and whose values a later run lacks."""
@@ -348,6 +357,14 @@ class ResumableLoop:
             yield from self.steps.suspend(Released(why=why))
         if clock.now() - self._saved_at >= SAVE_INTERVAL_SECONDS:
             yield from self.save()
+
+    def _is_replay_too_slow(self) -> bool:
+        """Return whether the loop has used much of its time without advancing."""
+        deadline = self.steps.context.deadline
+        if deadline is None or self._longest_seconds is not None:
+            return False
+        available = deadline - self._began_at
+        return deadline - clock.now() <= _MAX_TIMEOUT_MARGIN * available
 
     def _get_release_reason(self) -> str | None:
         context, now = self.steps.context, clock.now()
