@@ -13,8 +13,8 @@ from xml.etree import ElementTree
 
 from example_project import bootstrap
 
-# The longest run takes half an hour. pytest's own timeout stops a hung test before this one does.
-RUN_TIMEOUT_SECONDS = 90 * 60
+# A run of the matrix can take over an hour. pytest's own timeout stops a hung test earlier.
+RUN_TIMEOUT_SECONDS = 4 * 3600
 STOP_TIMEOUT_SECONDS = 60
 RESULTS_DIR = bootstrap.VENV_DIR / "results"
 # Matches pytest's summary line: "=== 3 failed, 12 passed, 1 skipped in 4.56s ==="
