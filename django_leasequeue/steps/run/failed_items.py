@@ -24,6 +24,7 @@ from typing import Any
 
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.open_steps import replace_records
+from django_leasequeue.steps.run.frames import LIMITING_FUNCTIONS
 from django_leasequeue.steps.run.generators import WaitGenerator
 from django_leasequeue.steps.run.places import Item
 from django_leasequeue.steps.run.runner import StepRunner
@@ -31,7 +32,6 @@ from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 # Matches a condition that a single failure makes true.
 _ANY_FAILURE_RE = re.compile(r"(?:len\()?(\w+)\)?(?: > 0| != 0| is not None)?")
-_LIMIT_RE = re.compile(r"\b(islice|takewhile|zip)\(")
 _STEP_CALL_RE = re.compile(r"\.\w*step\(")
 
 
@@ -116,9 +116,8 @@ def _find_failure_variables(
     for loop in _find([module], ast.For, ast.AsyncFor):
         if not loop.lineno <= line <= loop.iter.end_lineno:
             continue
-        may_leave = bool(
-            _find(loop.body, ast.Break) or _LIMIT_RE.search(ast.unparse(loop.iter))
-        )
+        calls = set(re.findall(r"(\w+)\(", ast.unparse(loop.iter)))
+        may_leave = bool(_find(loop.body, ast.Break) or calls & LIMITING_FUNCTIONS)
         later_lines = {n for _, _, n in code.co_lines() if n and n > loop.end_lineno}
         tested, fatal = set(), set()
         for guard in _find([module], ast.If):

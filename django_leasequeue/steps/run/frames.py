@@ -8,6 +8,8 @@ from types import CodeType, FrameType
 from typing import Any
 
 COLLECTION_TYPES = (list, dict, set)
+# The wrappers that end a loop before its items run out.
+LIMITING_FUNCTIONS = {"islice", "takewhile", "zip"}
 
 
 def get_calling_frame() -> FrameType:

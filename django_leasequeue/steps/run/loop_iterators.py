@@ -22,8 +22,6 @@ from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 # The instructions with which `break` and `return` drop an iterator. POP_ITER is from Python 3.14.
 _BREAK_INSTRUCTIONS = {"POP_TOP", "POP_ITER"}
-# The wrappers that end a loop before its items run out.
-_LIMITING_FUNCTIONS = {"islice", "takewhile", "zip"}
 
 
 class _BaseIterator:
@@ -117,7 +115,7 @@ def _get_consumers(frame: FrameType | None) -> list[FrameType]:
 def _is_at_break(frame: FrameType) -> bool:
     instruction = frames.get_instruction(frame.f_code, frame.f_lasti)
     if instruction == "FOR_ITER":
-        return not _LIMITING_FUNCTIONS.isdisjoint(frame.f_code.co_names)
+        return not frames.LIMITING_FUNCTIONS.isdisjoint(frame.f_code.co_names)
     return instruction in _BREAK_INSTRUCTIONS
 
 

@@ -141,6 +141,7 @@ class ResumableLoop:
         yield from self._begin()
         postponed = []
         for number, keys, reason, _ in revisits:
+            # A `break` or a slice may depend on the number of failures so far.
             if reason == Reason.FAILED and not self.failed.may_leave_early:
                 postponed.append((number, keys))
                 continue
@@ -159,7 +160,7 @@ class ResumableLoop:
         # Only the run that gets past the loop needs the failures.
         for number, keys in postponed:
             if self.failed.will_raise and self._is_replay_too_slow():
-                break  # A later attempt enters the other items.
+                break  # The attempt fails anyway, and the other items keep their records.
             yield from self._enter_again(number, keys, must_finish=True)
         yield from self.save()
         self.steps.loops.pop(self._stored_name, None)
@@ -320,6 +321,9 @@ class ResumableLoop:
             self._move_to(number + len(keys), keys[-1])
         if is_at_position or self._get_reason(number) == Reason.RETRY:
             self._note_advance()
+        else:
+            # Otherwise the next item would seem as slow as all the replays before it.
+            self._advanced_at = clock.now()
 
     def _mark_done(self, item: Item) -> None:
         # The item isn't done if the body has caught JobSuspended or JobTimeout, or if its

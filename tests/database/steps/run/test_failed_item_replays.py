@@ -78,8 +78,11 @@ def test_error_that_cannot_be_rebuilt_fails_the_job_after_the_other_items():
     assert service.calls == NAMES
 
 
-@pytest.mark.parametrize(("failures", "attempts"), [(10, 2), (30, 4)])
-def test_replays_stay_within_the_timeout(failures, attempts, monkeypatch):
+@pytest.mark.parametrize(
+    ("has_break", "failures", "attempts"),
+    [(False, 10, 2), (False, 30, 4), (True, 10, 2)],
+)
+def test_replays_stay_within_the_timeout(has_break, failures, attempts, monkeypatch):
     names, runs = [str(number) for number in range(50)], []
     service = Service(**{name: [OSError()] for name in names[:failures]})
     fast_clock = SimpleNamespace(now=lambda: clock.now() + runs[-1])
@@ -97,10 +100,51 @@ def test_replays_stay_within_the_timeout(failures, attempts, monkeypatch):
         if failed:
             raise RuntimeError(failed)
 
-    finish(task, max_attempts=attempts, timeout=12_000)
+    def task_with_break(context):
+        runs.append(0)
+        failed = []
+        for name in context.each("names", [*names, "end"]):
+            if name == "end":
+                break
+            runs[-1] += 500
+            try:
+                context.step(name, service, name)
+            except OSError:
+                failed.append(name)
+        if failed:
+            raise RuntimeError(failed)
+
+    function = task_with_break if has_break else task
+    finish(function, max_attempts=attempts, timeout=12_000)
     assert service.calls == names + names[:failures]
     assert max(runs) < 12_000
     assert len(runs) < 15
+
+
+def test_loop_gives_up_after_the_same_failures_despite_slow_replays(monkeypatch):
+    names, runs = [str(number) for number in range(14)], []
+    service = Service(**{name: [OSError()] for name in names})
+    fast_clock = SimpleNamespace(now=lambda: clock.now() + runs[-1])
+    monkeypatch.setattr(loops, "clock", fast_clock)
+
+    def task(context):
+        runs.append(0)
+        failed = []
+        for name in context.each("names", names):
+            if len(failed) >= 11:
+                break
+            runs[-1] += 1000
+            try:
+                context.step(name, service, name)
+            except OSError:
+                failed.append(name)
+        if failed:
+            raise RuntimeError(failed)
+
+    with pytest.raises(JobFailed, match="RuntimeError"):
+        finish(task, max_attempts=1, timeout=12_000)
+    assert len(runs) > 1
+    assert service.calls == names[:11]
 
 
 def test_loop_that_is_left_early_keeps_its_failures():
