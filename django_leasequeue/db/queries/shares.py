@@ -143,12 +143,13 @@ class ShareStatements:
             (*request.range, self._adapt(request.run_at), request.id, request.limit)
             for request in requests
         ]
+        # MySQL 8.4 and MariaDB 10.11 sort the range if ORDER BY lists its constant columns.
         select = f"""
             SELECT {self._columns_sql} FROM {self._shared_jobs_sql}
                 AND share = {{share}} AND blocked = {{blocked}} AND queue = {{queue}}
                 AND priority = {{priority}} AND {self._after_job_sql}
                 AND run_at <= {self._statements.now_sql} AND suspect = 0
-            ORDER BY {self._range_order_sql} LIMIT {{size}}
+            ORDER BY {LANE_ORDER_SQL} LIMIT {{size}}
         """
         parameters: dict[str, object] = {}
         if self._vendor == "postgresql":
@@ -292,12 +293,6 @@ class ShareStatements:
         if self._vendor == "mysql":
             return "(run_at > {run_at} OR run_at = {run_at} AND id > {id})"
         return "(run_at, id) > ({run_at}, {id})"
-
-    @property
-    def _range_order_sql(self) -> str:
-        # MySQL and MariaDB sort unless the ORDER BY lists all columns of the index.
-        prefix = f"status, processing_token, {_RANGE_SQL}, "
-        return (prefix if self._vendor == "mysql" else "") + LANE_ORDER_SQL
 
     def _hint(self, index: str) -> str:
         return f"{self._statements.table} {self._statements.index_hint(index)}"

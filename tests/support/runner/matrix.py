@@ -506,9 +506,9 @@ def default_parts(database, *, is_matrix=False):
     races = [RACE_TESTS]
     if server_kind(database) != "postgres":
         races = _without(races, *WORKER_RACE_TESTS)
-    if database == "mariadb-10.11":
-        return {"races": races}
     parts = {"races": races, "statements": [*SQL_TESTS, *DATABASE_SPECIFIC_TESTS]}
+    if database == "mariadb-10.11":
+        return parts
     parts["celery"] = [*CELERY_DATABASE_TESTS]
     if server_kind(database) == "postgres":
         parts["celery"] += CELERY_CRASH_TESTS
