@@ -168,7 +168,9 @@ def _explain_mysql(connection, statement, params):
                 {PRIMARY_KEY_INDEX if key == "PRIMARY" else key} - {None}
             )
             statement.has_full_scan |= row["type"] in ("ALL", "index")
-        statement.has_sort |= "filesort" in (row["Extra"] or "")
+        # After a loose index scan, MariaDB 10.11 sorts only one row for each group.
+        extra = row["Extra"] or ""
+        statement.has_sort |= "filesort" in extra and "index for group-by" not in extra
 
 
 @contextlib.contextmanager

@@ -38,8 +38,10 @@ SLOTS_TABLE, LINE_TABLE = "leasequeue_slots", "leasequeue_waitingline"
 # The database index of the jobs that wait for a slot. It is ordered by key, by queue,
 # and then in the order in which jobs are claimed.
 AWAITS_SLOT_INDEX_NAME = "leasequeue_awaits_slot"
-# An ORDER BY must list all columns of that index, because MySQL would otherwise sort.
-_AWAITS_SLOT_ORDER = f"blocked, concurrency_key, queue, priority DESC, {LANE_ORDER_SQL}"
+# To avoid a sort, an ORDER BY must list a column of that index that is compared with an
+# outer query (for MySQL), and omit one that is compared with a string (for MariaDB 10.11).
+_CLAIM_ORDER = f"priority DESC, {LANE_ORDER_SQL}"
+_AWAITS_SLOT_ORDER = f"blocked, concurrency_key, queue, {_CLAIM_ORDER}"
 _REVERSED_AWAITS_SLOT_ORDER = ", ".join(
     column.removesuffix(" DESC") if column.endswith(" DESC") else f"{column} DESC"
     for column in _AWAITS_SLOT_ORDER.split(", ")
@@ -161,7 +163,9 @@ class LimitStatements:
     @property
     def _locked_slots_columns(self) -> str:
         first_job = self._waiting_jobs_sql(
-            "id", f"concurrency_key = {SLOTS_TABLE}.{self._key} AND queue = %(queue)s"
+            "id",
+            f"concurrency_key = {SLOTS_TABLE}.{self._key} AND queue = %(queue)s",
+            f"blocked, concurrency_key, {_CLAIM_ORDER}",
         )
         return f"{self._key}, holders, called_at IS NOT NULL, ({first_job} LIMIT 1)"
 
@@ -288,7 +292,9 @@ class LimitStatements:
         return [AwaitedKeyRow(*row) for row in self._fetch(sql, values)]
 
     def _wake_with_union(self, fronts: Sequence[tuple[str, str, int]]) -> None:
-        first_jobs = self._waiting_jobs_sql("id", "concurrency_key = %s AND queue = %s")
+        first_jobs = self._waiting_jobs_sql(
+            "id", "concurrency_key = %s AND queue = %s", _CLAIM_ORDER
+        )
         ids = " UNION ALL ".join(
             f"SELECT id FROM ({first_jobs} LIMIT {count:d} {self._for_update}) head"
             for _, _, count in fronts

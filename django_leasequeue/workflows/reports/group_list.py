@@ -157,6 +157,9 @@ def get_newest_members(rows: QuerySet[Job], labels: list[str]) -> QuerySet[Job]:
         # might walk through the whole table. So add a label that is too long to exist.
         labels = [*labels, "-" * (MAX_GROUP_LABEL_LENGTH + 1)]
     members = db.force_index(rows, "leasequeue_group").filter(group__in=labels)
+    if len(labels) == 1:
+        # MariaDB 10.11 sorts the whole group if ORDER BY lists a constant column.
+        return members.order_by("-pk")
     return members.order_by("-group", "-pk")
 
 

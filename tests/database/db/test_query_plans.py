@@ -14,6 +14,7 @@ from django.db import connections
 from django_leasequeue import Concurrency, Group, Rate, db
 from django_leasequeue.checks import tables
 from django_leasequeue.concurrency import slots
+from django_leasequeue.db.queries.limits import LimitStatements
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.jobs import wait
 from django_leasequeue.jobs.actions import remove
@@ -298,6 +299,15 @@ def test_next_jobs_for_concurrency_key_are_read_in_index_order(counts):
         # waiting lines table.
         if indexes := statement.indexes - {PRIMARY_KEY_INDEX, "__primary__"}:
             assert indexes == {"leasequeue_awaits_slot"}, statement
+
+
+@pytest.mark.parametrize("keys", [["full"], ["full", "idle"]], ids=len)
+def test_locking_a_key_reads_only_its_first_waiting_job(keys):
+    statements = LimitStatements(Job.objects.using("other"))
+    with capture_query_plans("other") as seen:
+        rows = statements.lock_slots(keys, [0], "q2")
+    assert rows[0].key == "full"
+    assert_cheap(seen)
 
 
 def test_check_for_missed_wakeups_is_cheap():
