@@ -80,11 +80,18 @@ class FailedCalls:
     def __init__(self):
         self.repeatable = set()
         self._unfollowed, self._parallel = set(), set()
+        self._run_has_outage = False
 
     def add(self, label):
         self._unfollowed.add(label)
         if label.endswith("@branch"):
             self._parallel.add(label)
+            # A parallel call can also fail after the outage that will end the run.
+            if self._run_has_outage:
+                self.repeatable.add(label)
+
+    def note_run(self):
+        self._run_has_outage = False
 
     def note_call(self, label):
         # The labels "try1:0" and "try1:1" are two calls of one step.
@@ -99,6 +106,7 @@ class FailedCalls:
         self._unfollowed.clear()
 
     def note_outage(self):
+        self._run_has_outage = True
         self.repeatable |= self._unfollowed | self._parallel
 
 
@@ -115,6 +123,7 @@ class QueueShop(Shop):
 
     def enter(self, context):
         self.context = context
+        self.failed_calls.note_run()
         return self
 
     def _is_due(self, label, *kinds):
@@ -151,12 +160,12 @@ class QueueShop(Shop):
         return super().work(label, *args, **kwargs)
 
     def note(self, work, error):
-        if error:
-            self.failed_calls.add(work.label)
         if work.label in self.failed_calls.repeatable:
             self.failed_calls.repeatable.remove(work.label)
         else:
             super().note(work, error)
+        if error:
+            self.failed_calls.add(work.label)
 
     def look_up(self, label):
         self.before_work(label)
