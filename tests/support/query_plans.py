@@ -168,9 +168,14 @@ def _explain_mysql(connection, statement, params):
                 {PRIMARY_KEY_INDEX if key == "PRIMARY" else key} - {None}
             )
             statement.has_full_scan |= row["type"] in ("ALL", "index")
-        # After a loose index scan, MariaDB 10.11 sorts only one row for each group.
         extra = row["Extra"] or ""
-        statement.has_sort |= "filesort" in extra and "index for group-by" not in extra
+        # After a loose index scan, MariaDB 10.11 sorts only one row for each group.
+        sorts_groups = (
+            connection.mysql_is_mariadb
+            and connection.mysql_version < (11,)
+            and "index for group-by" in extra
+        )
+        statement.has_sort |= "filesort" in extra and not sorts_groups
 
 
 @contextlib.contextmanager
