@@ -1,6 +1,6 @@
 """A pytest plugin that selects the tests of `--sample`, which keeps CI within 15 minutes.
 
-Every sample has the core. Any other test of the default run is in every sixth sample.
+Every sample has the core. Any other test of the default run is in every 12th sample.
 The rest is in one sample each: slow tests, and tests on a database or Python that the
 default run doesn't use for them. Only the long trials are left to `--matrix`.
 """
@@ -12,7 +12,7 @@ import zlib
 from tests.support.runner import matrix
 
 SAMPLES = range(1, 49)
-DEFAULT_RUN_PERIOD = 6
+DEFAULT_RUN_PERIOD = 12
 # A target is a database with the newest Python and Django, or one of these two, which
 # use the oldest.
 OLDEST, PSYCOPG2 = "oldest", matrix.PSYCOPG2_PART

@@ -76,7 +76,7 @@ def test_core_names_tests_that_its_target_runs(target, files_by_target):
     ("file", "target", "is_slow", "count"),
     [
         ("concurrency/jobs/leases/test_claim.py", "mysql", False, 48),
-        ("crash/test_sigterm.py", "sqlite", False, 8),
+        ("crash/test_sigterm.py", "sqlite", False, 4),
         ("crash/test_sigterm.py", "sqlite", True, 1),
         ("crash/test_sigterm.py", "postgres", False, 1),
         ("crash/test_sigterm.py", sampling.OLDEST, False, 1),
