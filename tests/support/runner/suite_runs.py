@@ -6,6 +6,7 @@ import signal
 import subprocess
 import threading
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -115,7 +116,8 @@ class Runner:
 
     def _run(self, run):
         started = time.monotonic()
-        run_id = re.sub(r"\W", "_", f"{os.getpid()}x{run.name}")
+        # The id is a part of database names, which have at most 63 characters.
+        run_id = f"{os.getpid()}x{zlib.crc32(run.name.encode()):08x}"
         environment = {**os.environ, **run.environment}
         if run.is_pytest:
             environment["LEASEQUEUE_TEST_RUN"] = run_id
