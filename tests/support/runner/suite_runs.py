@@ -159,9 +159,14 @@ def list_tests_skipped_everywhere(reports):
             # A skipped module is a case whose name is the module's, without a classname.
             parents = [part for part in case.get("classname").split(".") if part]
             path = [*parents, case.get("name")]
+            function = ".".join(path).partition("[")[0]
             skip = case.find("skipped")
             if skip is None or skip.get("type") == "pytest.xfail":
                 executed.update(".".join(path[: end + 1]) for end in range(len(path)))
+                executed.add(function)
+            elif "empty parameter set" in skip.get("message"):
+                # The function may have parameters on another database.
+                skipped.add(function)
             else:
                 skipped.add(".".join(path))
     return sorted(skipped - executed)

@@ -237,6 +237,10 @@ def test_matrix_fails_for_a_test_that_every_run_skips(monkeypatch, tmp_path):
         "if os.environ['RUN'] == 'a': pytest.skip(allow_module_level=True)\n"
         "def test_once(): os.environ['RUN'] == 'b' and pytest.skip()\n"
         "def test_never(): pytest.skip()\n"
+        "@pytest.mark.parametrize('n', [1] if os.environ['RUN'] == 'b' else [])\n"
+        "def test_one_case(n): pass\n"
+        "@pytest.mark.parametrize('n', [])\n"
+        "def test_no_case(n): pass\n"
     )
     for run in "abc":
         command = [sys.executable, "-m", "pytest", f"--junitxml={run}.xml"]
@@ -246,7 +250,7 @@ def test_matrix_fails_for_a_test_that_every_run_skips(monkeypatch, tmp_path):
     session = Session(parse(["--matrix", "--require-all"]))
     session.check_that_every_test_ran()
     names = [message.split()[-1] for message in session.failures]
-    assert names == ["test_never", "test_some.test_never"]
+    assert names == ["test_never", "test_some.test_never", "test_some.test_no_case"]
 
 
 def test_chosen_celery_tests_run_apart_from_the_others():

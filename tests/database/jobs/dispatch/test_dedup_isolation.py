@@ -211,15 +211,11 @@ def test_documented_isolation_table_matches():
     assert shown == LEVELS
 
 
-@pytest.mark.skipif(
-    DATABASE not in ("mysql", "sqlite", "mariadb"),
-    reason="On PostgreSQL, a read never blocks a dispatch",
+@pytest.mark.parametrize(
+    ("level", "snapshot"), [one for one in LEVELS if LEVELS[one][0] is BLOCKED]
 )
-@for_each_level
 def test_concurrent_dispatch_is_blocked_by_caller_read(level, snapshot):
     """A concurrent dispatch waits for the caller's transaction, or one of them deadlocks."""
-    if LEVELS[level, snapshot][0] is not BLOCKED:
-        pytest.skip("A read doesn't block a dispatch at this isolation level")
     with caller_at_level(level, snapshot) as other, caller() as rival:
         other.begin()
         assert not other.do(Job.objects.filter(dedup_id="k").count)
