@@ -297,7 +297,8 @@ class CaughtErrors:
             with contextlib.suppress(AttributeError):  # The exception may be frozen.
                 error.add_note(
                     f"The task had handled an error of its step {kept[0].step!r}, so a retry "
-                    "doesn't call that step again. If it should, use `raise ... from error`."
+                    "doesn't call that step again. If it should, use `raise ... from error`, "
+                    "or collect the exception itself, as in `failed.append((item, error))`."
                 )
 
     def _reopen_blamed(
@@ -355,9 +356,9 @@ class CaughtErrors:
             return all(
                 (
                     item.loop.has_ended
-                    or (item.has_failed and item.loop.failed.may_leave_early)
+                    or (item.has_failed and item.loop.failed.variables.may_leave_early)
                 )
-                and (is_listed or item.name in self._steps.totals)
+                and (is_listed or self._may_be_counted(item))
                 for item in done_items
             ) and (is_listed or not self._is_long_past(caught))
         return not (
@@ -366,6 +367,12 @@ class CaughtErrors:
             or done_items
             or self.pauses > caught.pauses
         )
+
+    def _may_be_counted(self, item: Item) -> bool:
+        # If the loop knows its failed items, its other totals count something else.
+        if item.loop.failed.will_raise:
+            return item.has_lost_failure
+        return item.name in self._steps.totals
 
     def _reopen(self, caught: CaughtError) -> None:
         self._unsaved[caught.record_name] = None

@@ -1,4 +1,4 @@
-"""Remember the items whose failed steps a task collects, in order to raise after its loop.
+"""Remember the items whose failures a task collects, in order to raise after its loop.
 
     for order in context.each("orders", orders):
         try:
@@ -10,29 +10,34 @@
 
 A later run that skipped these items would find `failed` empty, and succeed. It enters them
 again instead, and their steps raise the recorded errors. That repeats their code outside of
-steps, as the retry will. A task that tolerates its failures must not repeat anything, and only
-the source tells the two apart. Other ways to collect failures therefore get a warning.
+steps, as the retry will.
+
+Without a step's error, entering an item again would repeat its work or change nothing. Such
+a failure is *lost*: the later run finishes the loop, and then fails the job in the task's place.
 """
 
-import ast
-import linecache
-import re
-from collections.abc import Iterable
-from functools import lru_cache
-from types import CodeType, FrameType
+from traceback import walk_stack
+from types import FrameType
 from typing import Any
 
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.open_steps import replace_records
-from django_leasequeue.steps.run.frames import LIMITING_FUNCTIONS
+from django_leasequeue.steps.reports import remove_kind_prefix
+from django_leasequeue.steps.run import frames
+from django_leasequeue.steps.run.failure_variables import (
+    FailureVariables,
+    find_failure_variables,
+    may_swallow_errors,
+)
 from django_leasequeue.steps.run.generators import WaitGenerator
 from django_leasequeue.steps.run.places import Item
 from django_leasequeue.steps.run.runner import StepRunner
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 
-# Matches a condition that a single failure makes true.
-_ANY_FAILURE_RE = re.compile(r"(?:len\()?(\w+)\)?(?: > 0| != 0| is not None)?")
-_STEP_CALL_RE = re.compile(r"\.\w*step\(")
+_ADVICE = (
+    "To retry failed items, dispatch a job for each. Or let a step of each item raise its "
+    "error, add the item to a list in `except`, and follow the loop with `if failed: raise`."
+)
 
 
 class FailedItems:
@@ -40,113 +45,120 @@ class FailedItems:
 
     def __init__(self, steps: StepRunner, loop: str) -> None:
         self._steps, self._loop = steps, loop
-        #: The keys of the items that failed in earlier runs, by the item's number.
+        #: The keys of the items that failed in earlier runs, by number. Empty if lost.
         self.keys: dict[int, list[str | None]] = {}
-        #: Whether the task may test for failures before the loop has run out of items.
-        self.may_leave_early = False
+        self.variables = FailureVariables()
         #: Whether the task has collected a failure in this run.
         self.will_raise = False
-        self._counts: dict[str, int | None] = {}
+        self._counts: dict[str, int] = {}
+        # The descriptions of the items with lost failures, by number.
+        self._lost: dict[int, str] = {}
 
-    def load(self) -> None:
-        """Take the records from the journal."""
-        self.keys = self._steps.journal.failed_items.get(self._loop, {})
+    def load(self, done: int) -> None:
+        """Take the records from the journal. `done` is the loop's position."""
+        journal = self._steps.journal
+        self.keys = journal.failed_items.get(self._loop, {})
+        self._lost = {
+            number: journal.records[self._get_record_name(number)].details["item"]
+            for number, keys in sorted(self.keys.items())
+            if not keys and number < done
+        }
 
     def watch(self, frame: FrameType, item: Item | None) -> set[str]:
         """Note whether the finished item has failed. `frame` asks for the next item.
 
         Return the variables that a later run will fill again.
         """
-        watched, lost, self.may_leave_early = _find_failure_variables(
-            frame.f_code, frame.f_lineno
-        )
-        if lost and item is None:
+        self.variables = find_failure_variables(frame.f_code, frame.f_lineno)
+        if item is None and (names := self.variables.unreliable & {*frame.f_locals}):
             warn_at_caller(
-                f"After a deploy, a crash or a retry, {min(lost)!r} lacks the failures of the "
-                "items that context.each() has finished. Dispatch a job for each item. Or catch "
-                "the errors of one step per item, only add them to a list, and follow the loop "
-                "with `if failed: raise`."
+                f"After a deploy, a crash, a sleep or a retry, {min(names)!r} lacks the "
+                "failures of the items that context.each() has finished. Keep totals in the "
+                f"database. {_ADVICE}"
             )
         restored = set()
-        for name in watched:
+        for name in self.variables.watched:
             value = frame.f_locals.get(name)
-            count = len(value) if type(value) is list else value
-            count = count if type(count) is int else None
-            # A flag or a dictionary needn't change with each failure.
-            may_have_grown = count is None or count != self._counts.get(name)
-            self._counts[name] = count
-            if item and _can_replay_failure(item) and value and may_have_grown:
+            before, self._counts[name] = self._counts.get(name), _count(value)
+            has_grown = self._counts[name] != before
+            if item is None or not value:
+                continue
+            if self._can_replay(item, name, value, has_grown):
                 item.has_failed = self.will_raise = True
                 restored.add(name)
+            elif has_grown and name in self.variables.fatal:
+                item.has_lost_failure = True
         return restored
+
+    def _can_replay(
+        self, item: Item, name: str, value: object, has_grown: bool
+    ) -> bool:
+        """Return whether an error of the item's steps seems to have changed the variable."""
+        is_changed = has_grown
+        if type(value) not in (list, int):
+            # A flag or a dictionary needn't change with each failure.
+            is_changed = name in self.variables.in_handlers
+        errors = [caught for caught in item.errors if not caught.is_final]
+        # A retry keeps an error that has a fallback, so the job could snooze forever.
+        if self.variables.snoozes or not has_grown:
+            errors = [caught for caught in errors if not caught.has_fallback]
+        # A chunk also has rows that succeeded, which the task may have deleted.
+        return is_changed and bool(errors) and len(item.keys) == 1
 
     def save(self, item: Item) -> WaitGenerator:
         """Record that a finished item has failed, or delete the record if it has succeeded."""
-        keys = item.keys if item.has_failed else None
+        self._lost.pop(item.number, None)
+        keys = item.keys if item.has_failed else [] if item.has_lost_failure else None
+        if keys == []:
+            self._lost[item.number] = _describe(item)
         if keys != self.keys.get(item.number):
-            details = {"failed": [self._loop, item.number, keys]}
-            columns = {"details": details} if keys else None
-            name = f"failed#{item.number}:{self._loop}"
-            yield from self._steps.queries.write(
-                replace_records, StepKind.ITEMS, {name: columns}
-            )
+            details = {
+                "failed": [self._loop, item.number, keys],
+                "item": _describe(item),
+            }
+            columns = None if keys is None else {"details": details}
+            yield from self._write(item.number, columns)
+
+    def report_lost(self) -> WaitGenerator:
+        """Fail the job if the task would pass its `if failed: raise` despite lost failures."""
+        steps, fatal = self._steps, self.variables.fatal
+        if not (self._lost and fatal) or any(map(self._counts.get, fatal)):
+            return
+        for outer in steps.scopes.get_items():
+            if fatal & outer.loop.failed.variables.fatal:
+                # The `if` follows the outer loop, which has more work to do.
+                outer.has_lost_failure = True
+                return
+        if any(
+            may_swallow_errors(frame.f_code, line)
+            for frame, line in walk_stack(frames.get_calling_frame())
+            if frames.get_module(frame) in steps.errors.task_modules
+        ):
+            return
+        # Without the records, a job that is continued gets past the loop.
+        for number in self._lost:
+            yield from self._write(number, None)
+        error = RuntimeError(
+            f"The loop {remove_kind_prefix(self._loop)!r} had failures in an earlier run that "
+            "it can't retry. Handle them by hand, and then continue the job, which skips them. "
+            f"{_ADVICE} The failed items include: {', '.join(self._lost.values())}."
+        )
+        raise steps.fail(error, permanently=True)
+
+    def _write(self, number: int, columns: dict[str, Any] | None) -> WaitGenerator:
+        records = {self._get_record_name(number): columns}
+        return self._steps.queries.write(replace_records, StepKind.ITEMS, records)
+
+    def _get_record_name(self, number: int) -> str:
+        return f"failed#{number}:{self._loop}"
 
 
-def _can_replay_failure(item: Item) -> bool:
-    # A chunk also has rows that succeeded, which the task may have deleted.
-    return len(item.keys) == 1 and any(
-        not (caught.has_fallback or caught.is_final) for caught in item.errors
-    )
+def _count(value: object) -> int:
+    if isinstance(value, frames.COLLECTION_TYPES):
+        return len(value)
+    return value if isinstance(value, int) else bool(value)
 
 
-@lru_cache(maxsize=256)
-def _find_failure_variables(
-    code: CodeType, line: int
-) -> tuple[set[str], set[str], bool]:
-    """Find the variables that this line's loop changes in `except`, and a later `if` tests.
-
-    Return those that make the task raise, those that a later run probably can't fill, and
-    whether the loop can end early.
-    """
-    watched, lost, may_leave = set[str](), set[str](), False
-    try:
-        module = ast.parse("".join(linecache.getlines(code.co_filename)))
-    except SyntaxError:
-        return watched, lost, may_leave  # A deploy is overwriting the file.
-    for loop in _find([module], ast.For, ast.AsyncFor):
-        if not loop.lineno <= line <= loop.iter.end_lineno:
-            continue
-        calls = set(re.findall(r"(\w+)\(", ast.unparse(loop.iter)))
-        may_leave = bool(_find(loop.body, ast.Break) or calls & LIMITING_FUNCTIONS)
-        later_lines = {n for _, _, n in code.co_lines() if n and n > loop.end_lineno}
-        tested, fatal = set(), set()
-        for guard in _find([module], ast.If):
-            if guard.test.lineno in later_lines:
-                tested |= _get_names(guard.test)
-                match = _ANY_FAILURE_RE.fullmatch(ast.unparse(guard.test))
-                if match and isinstance(guard.body[-1], ast.Raise):
-                    fatal.add(match[1])
-        for handler in _find(loop.body, ast.ExceptHandler):
-            source = ast.unparse(handler)
-            changed = {name for name in tested if _is_changed(name, source)}
-            can_replay = (
-                _STEP_CALL_RE.search(ast.unparse(loop))
-                and not _STEP_CALL_RE.search(source)
-                and "chunk_size" not in ast.unparse(loop.iter)
-            )
-            watched |= changed & fatal
-            lost |= changed - fatal if can_replay else changed
-    return watched, lost, may_leave
-
-
-def _is_changed(name: str, source: str) -> bool:
-    change = r" \+?= |\.(add|append|extend|setdefault|update)\("
-    return bool(re.search(rf"^ *{name}(\[.*\]|\.\w+)?({change})", source, re.M))
-
-
-def _find(roots: Iterable[ast.AST], *types: type[ast.AST]) -> list[Any]:
-    return [node for root in roots for node in ast.walk(root) if type(node) in types]
-
-
-def _get_names(root: ast.AST) -> set[str]:
-    return {node.id for node in _find([root], ast.Name)}
+def _describe(item: Item) -> str:
+    first = f"index {item.number}" if item.keys[0] is None else f"pk {item.keys[0]}"
+    return first if len(item.keys) == 1 else f"the chunk at {first}"

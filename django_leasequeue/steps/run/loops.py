@@ -133,16 +133,18 @@ class ResumableLoop:
     def iterate(self) -> LoopGenerator:
         """Yield the items that no earlier run has finished."""
         yield from self._load()
+        self.failed.load(self._position.done)
         revisits = self._get_revisits()
         numbers = {self._position.done, *(revisit.number for revisit in revisits)}
         self.steps.journal.skip(self._stored_name, except_items=numbers)
         if self.has_ended and not revisits:
+            yield from self.failed.report_lost()
             return
         yield from self._begin()
         postponed = []
         for number, keys, reason, _ in revisits:
             # A `break` or a slice may depend on the number of failures so far.
-            if reason == Reason.FAILED and not self.failed.may_leave_early:
+            if reason == Reason.FAILED and not self.failed.variables.may_leave_early:
                 postponed.append((number, keys))
                 continue
             self._is_break_replayed = reason == Reason.BREAK
@@ -164,6 +166,7 @@ class ResumableLoop:
             yield from self._enter_again(number, keys, must_finish=True)
         yield from self.save()
         self.steps.loops.pop(self._stored_name, None)
+        yield from self.failed.report_lost()
 
     def _load(self) -> WaitGenerator:
         """Load the loop's state, or start at the first item."""
@@ -173,7 +176,6 @@ class ResumableLoop:
         with steps.reserve_name(name):
             steps.errors.note_step(name)
             yield from steps.synchronize()
-            self.failed.load()
             self._place = steps.journal.describe_place()
             record = yield from steps.journal.find(name, StepKind.LOOP)
             if record is None:
@@ -203,7 +205,7 @@ class ResumableLoop:
         revisits = {
             number: Revisit(number, keys, Reason.FAILED, 0)
             for number, keys in self.failed.keys.items()
-            if number < self._position.done
+            if keys and number < self._position.done
         }
         if self._revisits:
             with_errors = self.steps.errors.get_items_to_replay(self._stored_name)

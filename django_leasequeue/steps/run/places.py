@@ -52,6 +52,8 @@ class Item(Scope):
     is_done: bool = False
     #: Whether the task will raise because of this item. See failed_items.py.
     has_failed: bool = False
+    #: The same, for a failure that a later run can't replay.
+    has_lost_failure: bool = False
 
     @property
     def stored_value(self) -> Any:
