@@ -369,10 +369,11 @@ class CaughtErrors:
         )
 
     def _may_be_counted(self, item: Item) -> bool:
-        # If the loop knows its failed items, its other totals count something else.
-        if item.loop.failed.will_raise:
-            return item.has_lost_failure
-        return item.name in self._steps.totals
+        failed, totals = item.loop.failed, self._steps.totals.get(item.name, set())
+        # If the loop knows its failed items, its untested totals count something else.
+        if failed.will_raise:
+            return item.has_lost_failure or bool(totals & failed.variables.tested)
+        return bool(totals)
 
     def _reopen(self, caught: CaughtError) -> None:
         self._unsaved[caught.record_name] = None

@@ -12,8 +12,8 @@ A later run that skipped these items would find `failed` empty, and succeed. It 
 again instead, and their steps raise the recorded errors. That repeats their code outside of
 steps, as the retry will.
 
-Without a step's error, entering an item again would repeat its work or change nothing. Such
-a failure is *lost*: the later run finishes the loop, and then fails the job in the task's place.
+Some failures can't be replayed, such as that of a chunk or of an item without a step's
+error. They are *lost*: the later run finishes the loop, and fails the job in the task's place.
 """
 
 from traceback import walk_stack
@@ -35,8 +35,9 @@ from django_leasequeue.steps.run.runner import StepRunner
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 _ADVICE = (
-    "To retry failed items, dispatch a job for each. Or let a step of each item raise its "
-    "error, add the item to a list in `except`, and follow the loop with `if failed: raise`."
+    "To retry failed items, dispatch a job for each. Or loop without chunk_size, let a step of "
+    "each item raise its error, add the item to a list in `except`, and follow the loop with "
+    "`if failed: raise`."
 )
 
 
@@ -45,7 +46,7 @@ class FailedItems:
 
     def __init__(self, steps: StepRunner, loop: str) -> None:
         self._steps, self._loop = steps, loop
-        #: The keys of the items that failed in earlier runs, by number. Empty if lost.
+        #: The keys of the items that failed in earlier runs, by number. A lost item has [].
         self.keys: dict[int, list[str | None]] = {}
         self.variables = FailureVariables()
         #: Whether the task has collected a failure in this run.
@@ -129,18 +130,20 @@ class FailedItems:
                 # The `if` follows the outer loop, which has more work to do.
                 outer.has_lost_failure = True
                 return
-        if any(
-            may_swallow_errors(frame.f_code, line)
-            for frame, line in walk_stack(frames.get_calling_frame())
-            if frames.get_module(frame) in steps.errors.task_modules
-        ):
-            return
+        for frame, line in walk_stack(frames.get_calling_frame()):
+            module = frames.get_module(frame)
+            if module.startswith("django_leasequeue.worker.run."):
+                break  # The remaining frames have called the task.
+            is_task = module in steps.errors.task_modules
+            if is_task and may_swallow_errors(frame.f_code, line):
+                return
         # Without the records, a job that is continued gets past the loop.
         for number in self._lost:
             yield from self._write(number, None)
         error = RuntimeError(
             f"The loop {remove_kind_prefix(self._loop)!r} had failures in an earlier run that "
-            "it can't retry. Handle them by hand, and then continue the job, which skips them. "
+            "it can't retry. Handle them by hand, and then skip them with Continue in the admin "
+            "or job.resume(keep_steps=True). "
             f"{_ADVICE} The failed items include: {', '.join(self._lost.values())}."
         )
         raise steps.fail(error, permanently=True)

@@ -19,6 +19,7 @@ from django_leasequeue.steps.run.frames import LIMITING_FUNCTIONS
 _ANY_FAILURE_RE = re.compile(r"(?:len\()?(\w+)\)?(?: > 0| != 0| is not None)?")
 # Matches a step, or a call that passes the context on.
 _STEP_CALL_RE = re.compile(r"\.\w*step\(|[(= ](context|ctx)[,)]")
+_LOOP_OR_PAUSE_RE = re.compile(r"\b(context|ctx)\.a?(each|sleep|wait)")
 # Each of these matches a statement, and captures the variable that the statement changes.
 _ADDING_CALL = r"\.(?:add|append|extend|setdefault|update)\("
 _CHANGE_RE = re.compile(rf"^ *(\w+)(?:\[.*\]|\.\w+)?(?: \+?= |{_ADDING_CALL})", re.M)
@@ -39,8 +40,10 @@ class FailureVariables:
 
     #: The variables that the loop changes, and that a later `if failed: raise` tests.
     watched: set[str] = field(default_factory=set)
-    #: Those of them that the loop only adds to, and whose `if` the function can't bypass.
+    #: Those of them that the loop only adds to, and whose `if` is sure to follow soon.
     fatal: set[str] = field(default_factory=set)
+    #: The variables that any later `if ...: raise` tests.
+    tested: set[str] = field(default_factory=set)
     #: The variables that the loop changes in an `except` block.
     in_handlers: set[str] = field(default_factory=set)
     #: The variables that the task needs after the loop, and a later run probably can't fill.
@@ -57,18 +60,25 @@ def find_failure_variables(code: CodeType, line: int) -> FailureVariables:
     module = _parse(code)
     for loop in _find([module], ast.For, ast.AsyncFor):
         if loop.lineno <= line <= loop.iter.end_lineno:
-            return _analyze(loop, _get_later_statements(module, loop))
+            return _analyze(module, loop)
     return FailureVariables()
 
 
 def may_swallow_errors(code: CodeType, line: int) -> bool:
-    """Return whether the line is in a `try` block with a handler that doesn't raise."""
-    return any(
-        not _find([handler], ast.Raise)
-        for block in _find([_parse(code)], ast.Try)
-        for handler in block.handlers
-        if block.lineno <= line <= block.body[-1].end_lineno
-    )
+    """Return whether a `try` or suppress() around the line may keep an error from the caller."""
+    for block in _find([_parse(code)], ast.Try, ast.With):
+        if not block.lineno <= line <= block.body[-1].end_lineno:
+            continue
+        if isinstance(block, ast.With):
+            if "suppress(" in ast.unparse(block.items[0]):
+                return True
+        elif not all(map(_ends_with_raise, block.handlers)):
+            return True
+    return False
+
+
+def _ends_with_raise(block: ast.If | ast.ExceptHandler) -> bool:
+    return isinstance(block.body[-1], ast.Raise)
 
 
 def _parse(code: CodeType) -> ast.Module:
@@ -78,7 +88,8 @@ def _parse(code: CodeType) -> ast.Module:
         return ast.parse("")  # A deploy is overwriting the file.
 
 
-def _analyze(loop: ast.For, later: list[ast.stmt]) -> FailureVariables:
+def _analyze(module: ast.Module, loop: ast.For) -> FailureVariables:
+    later = _get_later_statements(module, loop)
     found, source = FailureVariables(), ast.unparse(loop)
     calls = set(re.findall(r"(\w+)\(", ast.unparse(loop.iter)))
     found.may_leave_early = bool(
@@ -90,11 +101,14 @@ def _analyze(loop: ast.For, later: list[ast.stmt]) -> FailureVariables:
     # `except KeyError` usually fills a cache.
     collectors = [h for h in handlers if "except KeyError:" not in ast.unparse(h)]
     found.unreliable |= _match_names(_GROWTH_RE, collectors) & _get_names(later)
+    found.tested = _get_names(g.test for g in guards if _find(g.body, ast.Raise))
     for guard in guards:
         match = _ANY_FAILURE_RE.fullmatch(ast.unparse(guard.test))
-        if match and isinstance(guard.body[-1], ast.Raise):
+        if match and _ends_with_raise(guard):
             path = [loop, *(node for node in later if node.lineno <= guard.lineno)]
             _add_guard(found, match[1], guard, path)
+            if _has_long_work(module, path):
+                found.fatal.discard(match[1])  # Failing early would skip that work.
     if _STEP_CALL_RE.search(source) and "chunk_size" not in ast.unparse(loop.iter):
         found.unreliable -= found.watched
     return found
@@ -118,6 +132,17 @@ def _add_guard(
     can_bypass = guard not in path or _find(path, ast.Return)
     if name in growing and not (can_bypass or may_count_successes):
         found.fatal.add(name)
+
+
+def _has_long_work(module: ast.Module, path: list[ast.stmt]) -> bool:
+    """Return whether the path has another loop or a pause, or leaves a plain outer loop."""
+    return any(
+        _LOOP_OR_PAUSE_RE.search(ast.unparse(node)) for node in path[1:-1]
+    ) or any(
+        "each(" not in ast.unparse(outer).partition("\n")[0]
+        for outer in _find([module], ast.For, ast.AsyncFor, ast.While)
+        if outer.lineno < path[0].lineno <= outer.end_lineno < path[-1].lineno
+    )
 
 
 def _get_later_statements(module: ast.Module, loop: ast.For) -> list[ast.stmt]:

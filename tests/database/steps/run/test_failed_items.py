@@ -394,6 +394,59 @@ def test_job_succeeds_if_the_task_catches_the_error_for_its_failures():
     assert service.calls == [*NAMES, "alert"]
 
 
+@pytest.mark.parametrize("in_task", [True, False])
+def test_only_the_task_can_suppress_a_lost_failure(in_task):
+    def task(context):
+        service = Service(a=[OSError()])
+        if in_task:
+            with suppress(RuntimeError):
+                return_a_value(context, service)
+        else:
+            return_a_value(context, service)
+
+    with suppress(JobFailed), job_of(task) as job, simulate_shutdown(after="b"):
+        run_jobs()
+    job.refresh_from_db()
+    assert job.status == ("succeeded" if in_task else "failed")
+
+
+def test_failure_of_an_earlier_round_does_not_stop_the_next():
+    def task(context):
+        for day in range(2):
+            context.sleep(f"wait:{day}", 60)
+            declined = []
+            for name in context.each(f"round:{day}", NAMES):
+                if not day:
+                    declined.append(name)
+        if declined:
+            raise RuntimeError
+        return "paid"
+
+    assert finish(task) == "paid"
+
+
+@pytest.mark.filterwarnings("ignore:.*'timeouts' lacks the failures")
+def test_second_kind_of_failure_is_retried_too():
+    service = Service(a=[OSError()], c=[TimeoutError()], d=[TimeoutError()])
+
+    def task(context):
+        failed, timeouts = [], 0
+        for name in context.each("names", NAMES):
+            try:
+                context.step(name, service, name)
+            except TimeoutError:
+                timeouts += 1
+            except OSError:
+                failed.append(name)
+        if timeouts > 1:
+            raise RuntimeError("The service is down.")
+        if failed:
+            raise RuntimeError(failed)
+
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == "abcdeacd"
+
+
 def test_retry_that_skips_failed_rows_names_them():
     def task(context):
         failed = []
