@@ -453,7 +453,9 @@ class Job(models.Model):
         return result
 
     @alters_data
-    def signal(self, name: str, value: Any = None) -> bool:
+    def signal(
+        self, name: str, value: Any = None, *, refuse_late: bool = False
+    ) -> bool:
         """Send the value that `context.wait_for(name)` returns in this job's task.
 
         The job needn't be waiting yet. The signal is part of the current transaction, which
@@ -462,22 +464,29 @@ class Job(models.Model):
 
         `value` may contain JSON values, UUIDs, decimals and times, up to MAX_RESULT_BYTES.
 
+        Once `wait_for(name)` has raised SignalTimeout, a signal is kept for the next wait with
+        that name. With `refuse_late=True`, it raises SignalRefused instead, unless the task
+        is already waiting again.
+
         Returns False and changes nothing if the job already has a signal with this name,
         otherwise True. Raises SignalRefused if the job has finished, has expired or is
         gone. Raises TypeError or ValueError for an invalid name, or a value
         that can't be stored. Refreshes the instance if the row still exists.
         """
         rows = self._get_write_queryset()
-        is_sent = send_signal(rows, get_job_lookup_kwargs(self), name, value)
+        lookup = get_job_lookup_kwargs(self)
+        is_sent = send_signal(rows, lookup, name, value, refuse_late=refuse_late)
         self._refresh_if_exists()
         if is_sent:
             continue_if_immediate(self, rows.db)
         return is_sent
 
     @alters_data
-    async def asignal(self, name: str, value: Any = None) -> bool:
+    async def asignal(
+        self, name: str, value: Any = None, *, refuse_late: bool = False
+    ) -> bool:
         """See signal()."""
-        return await sync_to_async(self.signal)(name, value)
+        return await sync_to_async(self.signal)(name, value, refuse_late=refuse_late)
 
     @alters_data
     def wait(self, timeout: Duration | None = None) -> Any:

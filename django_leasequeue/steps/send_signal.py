@@ -13,6 +13,7 @@ whose nodes don't share their locks.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import QuerySet, TextField, Value
@@ -35,6 +36,7 @@ from django_leasequeue.steps.lookups import (
 )
 from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.tasks.values import serialization
+from django_leasequeue.utils.validation import check_boolean
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
@@ -45,23 +47,33 @@ LOCK_TIMEOUT_SECONDS = 30.0
 
 
 def send_signal(
-    rows: QuerySet[Job], lookup: dict[str, Any], name: str, value: Any
+    rows: QuerySet[Job],
+    lookup: dict[str, Any],
+    name: str,
+    value: Any,
+    *,
+    refuse_late: bool = False,
 ) -> bool:
     """Store a signal for the job that `lookup` identifies. See Job.signal()."""
+    check_boolean("refuse_late", refuse_late)
     stored_name = get_stored_name(name, StepKind.SIGNAL)
     text = serialization.dump(
         value, label="value", max_bytes=conf.max_result_bytes, typed=True, convert=True
     )
-    is_stored = db.retry_transient(
-        rows.db, RETRY_SECONDS, _store_signal, rows, lookup, name, stored_name, text
-    )
+    store = partial(_store_signal, rows, lookup, name, stored_name, text, refuse_late)
+    is_stored = db.retry_transient(rows.db, RETRY_SECONDS, store)
     if is_stored:
         log_job_changes(rows.db, signalled=[lookup["pk"]])
     return is_stored
 
 
 def _store_signal(
-    rows: QuerySet[Job], lookup: dict[str, Any], name: str, stored_name: str, text: str
+    rows: QuerySet[Job],
+    lookup: dict[str, Any],
+    name: str,
+    stored_name: str,
+    text: str,
+    refuse_late: bool,
 ) -> bool:
     pk = lookup["pk"]
     job_row = db.filter_by_ids(rows, [pk], **lookup)
@@ -81,6 +93,9 @@ def _store_signal(
             return False
         if why := _get_refusal_reason(status, has_expired, step):
             raise SignalRefused(pk, name, why)
+        # An overdue wait still receives the signal until a run has ended that wait.
+        if refuse_late and step is not None and step.ended_at is not None:
+            raise SignalRefused(pk, name, "the job's wait for it has timed out")
         signal = {"result": Value(text, output_field=TextField()), "signalled_at": now}
         changes = events.build_user_event_update(events.SIGNALLED, now, name=name)
         steps = get_step_queryset(rows)

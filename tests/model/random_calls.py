@@ -365,6 +365,7 @@ class RandomCalls:
             "job": self._random_job(),
             "name": self._random_step_name(),
             "value": value,
+            "refuse_late": self._maybe(),
         }
 
     # --- Workers

@@ -1206,7 +1206,7 @@ class Model:
             if delay is not None:
                 job.run_at, job.turn = self.now + delay, None
 
-    # --- Loops, sleeps and signals (long_work.md). A run that is "suspended" keeps its
+    # --- Loops, sleeps and signals (steps.md). A run that is "suspended" keeps its
     # lease until it is settled.
 
     def context_each(self, run, name, count=LOOP_LENGTH, then="shutdown"):
@@ -1271,11 +1271,11 @@ class Model:
             return "Snoozed", 0
         return "Snoozed", job.open_waits[wait] - self.now
 
-    def job_signal(self, job, name, value=None):
+    def job_signal(self, job, name, value=None, refuse_late=False):
         """Send a signal, and return False if the job already has one of this name.
 
         A signal that comes after the timeout still counts, until a run has timed out.
-        After that, it is kept for the next wait.
+        After that, it is kept for the next wait, or refused with `refuse_late`.
         """
         job, wait = self.jobs.get(job), ("signal", name)
         if job and name in job.signals:
@@ -1283,7 +1283,7 @@ class Model:
         will_run = (
             job and job.status in UNFINISHED_STATUSES and not self._has_expired(job)
         )
-        if not will_run:
+        if not will_run or (refuse_late and wait in job.passed_waits):
             raise ExpectedError("SignalRefused")
         if wait in job.passed_waits:
             job.late_signals.add(name)

@@ -1,7 +1,10 @@
 """A task with a loop, a wait and a sleep, for testing how its jobs are reported."""
 
+from contextlib import suppress
+
 import pytest
 
+from django_leasequeue.exceptions import SignalTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support.factories import make_worker
@@ -21,6 +24,14 @@ def order(context, fail_attempt=0, fail_item=None, name="approval"):
     answer = context.wait_for(name, timeout=DAY)
     context.sleep("trial", 14 * DAY)
     return answer
+
+
+def ask_every_other_day(context):
+    for number in range(3):
+        with suppress(SignalTimeout):
+            return context.wait_for("approval", DAY)
+        context.sleep(f"pause:{number}", DAY)
+    return "no answer"
 
 
 @pytest.fixture(name="order_task")

@@ -18,10 +18,12 @@ from tests.admin.jobs.test_stack_page import JobsInOtherDatabase
 from tests.admin.pages import JOBS, field_text, get_job_page, page
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements, in_thread, paused
+from tests.support.long_work import job_of
 from tests.support.long_work_reports import (
     DAY,
     SECRET,
     advance,
+    ask_every_other_day,
     make_sleeping_job,
     make_waiting_job,
     order_task_fixture,  # noqa: F401
@@ -94,6 +96,13 @@ def test_signal_before_the_first_run(admin_client):
     assert "not received" in field_text(html, "long_steps")
     assert "<b>" not in html
     assert job.steps.get().result == ""
+
+
+def test_late_signal_is_kept_with_a_warning(admin_client):
+    with job_of(ask_every_other_day) as job:
+        advance(job, through=1.5 * DAY)
+        assert "not waiting for that name" in send(admin_client, job, value="7").text
+        assert advance(job, through=3 * DAY).result == 7
 
 
 def test_refusals(order_task, admin_client):

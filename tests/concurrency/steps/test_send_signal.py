@@ -7,6 +7,7 @@ import pytest
 from django.db import OperationalError, connection
 
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Snoozed
@@ -147,3 +148,49 @@ def test_signal_at_the_timeout_reaches_either_this_wait_or_the_next(job):
             )
             assert [step.signalled_at, second.signalled_at].count(None) == 1, schedule
     assert seen == {True, False}
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_refuse_late_at_the_timeout_is_either_received_or_refused(job, is_repeated):
+    [claimed] = claim()
+    name = get_repeated_wait_name("approval", 1) if is_repeated else "signal:approval"
+
+    def send():
+        try:
+            return job.signal("approval", refuse_late=True)
+        except SignalRefused:
+            return False
+
+    def receive():
+        return advance_wait(Job.objects.all(), claimed, StepKind.SIGNAL, name, DAY)
+
+    def prepare():
+        Step.objects.all().delete()
+        if is_repeated:
+            wait(claimed, timedelta(0))
+        receive()
+        Step.objects.update(wake_at=DatabaseNow(-1))
+        return send, receive
+
+    seen = set()
+    with closing(Actor("sender")) as sender, closing(Actor("run")) as run:
+        for count in range(12):
+            (was_sent, step), schedule = run_in_turns([sender, run], prepare(), [count])
+            step = step or receive()
+            assert was_sent is (step.signalled_at is not None), schedule
+            assert not Step.objects.filter(ended_at=None).exists(), schedule
+            seen.add(was_sent)
+    assert seen == {True, False}
+
+
+@needs_row_locks
+def test_refuse_late_does_not_miss_a_timeout_after_its_snapshot(job):
+    [claimed] = claim()
+    with caller(isolation="REPEATABLE READ") as sender:
+        sender.begin()
+        sender.do(Step.objects.count)
+        wait(claimed, timedelta(0))
+        # Some databases report a serialization failure.
+        with pytest.raises((SignalRefused, OperationalError)):
+            sender.do(lambda: job.signal("approval", refuse_late=True))
+        sender.rollback()

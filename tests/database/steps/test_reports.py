@@ -24,6 +24,7 @@ from tests.support.long_work_reports import (
     DAY,
     SECRET,
     advance,
+    ask_every_other_day,
     make_sleeping_job,
     make_waiting_job,
     order,
@@ -252,6 +253,16 @@ def test_signal_command(order_task, command):
     assert output.code == 1
     assert output.json == {"id": job.pk, "name": "approval", "outcome": "duplicate"}
     assert advance(job, through=15 * DAY).result == Decimal("1.10")
+
+
+def test_signal_command_refuses_a_late_signal_on_request(command):
+    with job_of(ask_every_other_day) as job:
+        advance(job, through=1.5 * DAY)
+    output = command("signal", job.pk, "approval", "--refuse-late", "--json")
+    assert (output.code, output.json["outcome"]) == (1, "refused")
+    assert "has timed out" in output.err
+    output = command("signal", job.pk, "approval")
+    assert output.code == 0 and "is not waiting" in output.err
 
 
 def test_signal_command_refuses_invalid_input(command):

@@ -12,6 +12,7 @@ from django_leasequeue.models import Job, Step
 from django_leasequeue.testing import moving_clock, run_jobs, simulate_crash
 from tests.support.job_rows import expire, row
 from tests.support.long_work import job_of, outcomes
+from tests.support.long_work_reports import ask_every_other_day
 from tests.support.tasks import long_tasks as tasks
 from tests.support.tasks.long_tasks import DAY
 
@@ -88,6 +89,48 @@ def test_signal_counts_until_a_run_has_found_the_wait_timed_out():
         assert outcomes(raises=False) == ["succeeded", "failed"]
     with pytest.raises(SignalRefused, match="has failed"):
         second.signal("approval")
+
+
+@pytest.mark.parametrize("days", [1.5, 3.5], ids=["first wait", "second wait"])
+def test_refuse_late_refuses_until_the_task_waits_again(days):
+    with job_of(ask_every_other_day) as job, moving_clock():
+        run_jobs(through=days * DAY)
+        before = row(job), list(Step.objects.values())
+        with transaction.atomic():
+            for send in (job.signal, async_to_sync(job.asignal)):
+                with pytest.raises(SignalRefused, match="wait for it has timed out"):
+                    send("approval", "late", refuse_late=True)
+            assert (row(job), list(Step.objects.values())) == before
+        assert job.signal("other", refuse_late=True)
+        run_jobs(through=DAY)
+        assert job.signal("approval", "in time", refuse_late=True)
+        assert outcomes() == ["succeeded"] and job.wait() == "in time"
+        assert job.signal("approval", refuse_late=True) is False
+
+
+@pytest.mark.parametrize("days", [0.5, 2.5], ids=["first wait", "second wait"])
+def test_refuse_late_accepts_a_signal_that_an_overdue_wait_will_receive(days):
+    with job_of(ask_every_other_day) as job, moving_clock() as clock:
+        run_jobs(through=days * DAY)
+        clock.move(10 * DAY)
+        assert job.signal("approval", 7, refuse_late=True)
+        assert outcomes() == ["succeeded"] and job.wait() == 7
+
+
+@pytest.mark.parametrize("keep_steps", [True, False])
+def test_refuse_late_accepts_a_signal_after_a_resume(keep_steps):
+    job = tasks.wait.dispatch().job
+    with moving_clock():
+        assert outcomes(through=2 * DAY, raises=False) == ["snoozed", "failed"]
+        job.resume(keep_steps=keep_steps)
+        assert job.signal("approval", 7, refuse_late=True)
+        assert outcomes() == ["succeeded"] and job.wait() == 7
+
+
+def test_refuse_late_must_be_a_boolean():
+    with pytest.raises(TypeError, match="refuse_late must be True or False"):
+        tasks.wait.dispatch().job.signal("approval", refuse_late="False")
+    assert not Step.objects.exists()
 
 
 def test_finished_or_removed_job_refuses_a_signal():
