@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -15,6 +16,8 @@ from django.db import connection
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.task_history import WEEK, read_task_history
 from django_leasequeue.states import Status
+from tests.released.history import export
+from tests.released.releases import RELEASES
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
@@ -22,6 +25,7 @@ from tests.support.processes import ROOT
 from tests.support.run_counts import report_runs
 
 OLD_RELEASE_ARCHIVE = ROOT / "tests/released/0.1.0.zip"
+LATEST_RELEASE = RELEASES[-1].commit[:8]
 # Each script runs all its steps in one process, because starting a process takes most of the time.
 POPULATE_SCRIPT = """
 call_command("migrate", verbosity=0)
@@ -62,11 +66,15 @@ def unpacked(request, tmp_path_factory):
     """Return a directory with the unpacked old release.
 
     Importing from the archive would make every process compile the package again. The
-    release is 0.1.0, unless the test names another one as an indirect parameter.
+    release is 0.1.0, unless the test names another one as an indirect parameter: an archive
+    in tests/released, or a commit.
     """
     directory = tmp_path_factory.mktemp("released")
     release = getattr(request, "param", OLD_RELEASE_ARCHIVE.stem)
-    shutil.unpack_archive(OLD_RELEASE_ARCHIVE.with_stem(release), directory)
+    if re.fullmatch("[0-9a-f]+", release):
+        export(release, ["django_leasequeue"], directory)
+    else:
+        shutil.unpack_archive(OLD_RELEASE_ARCHIVE.with_stem(release), directory)
     return directory
 
 
@@ -141,7 +149,11 @@ def run(start):
 
 @pytest.mark.parametrize(
     "unpacked",
-    ["0.2.0.dev0-eeaa279", pytest.param("0.1.0", marks=pytest.mark.slow)],
+    [
+        LATEST_RELEASE,
+        pytest.param("0.2.0.dev0-eeaa279", marks=pytest.mark.slow),
+        pytest.param("0.1.0", marks=pytest.mark.slow),
+    ],
     indirect=True,
 )
 def test_old_rows_survive_upgrade_and_old_workers_keep_working(
@@ -500,7 +512,11 @@ def test_old_worker_beside_a_timed_worker(
     assert {version for _, version in runs} == {"old", "new"}
 
 
-@pytest.mark.parametrize("unpacked", ["0.2.0.dev0-eeaa279"], indirect=True)
+@pytest.mark.parametrize(
+    "unpacked",
+    [LATEST_RELEASE, pytest.param("0.2.0.dev0-eeaa279", marks=pytest.mark.slow)],
+    indirect=True,
+)
 class TestLongWork:
     @pytest.fixture
     def run_stage(self, run, monkeypatch):

@@ -1,16 +1,15 @@
 """Run each release's manual and example project against today's package, by its own tests."""
 
-import io
 import os
 import re
 import shutil
 import subprocess
 import sys
-import zipfile
 
 import pytest
 from django.conf import settings
 
+from tests.released.history import export
 from tests.released.releases import HARNESS_EDITS, RELEASES, RENAMES
 from tests.support.processes import ROOT
 
@@ -22,21 +21,6 @@ EXPORTED_PATHS = ["README.md", "docs", "example_project", "pyproject.toml", "tes
 IMPORT = re.compile(
     r"^( *)from (django_leasequeue\S*) import (\([^)]+\)|[\w, ]+)", re.M
 )
-
-
-def export(commit, directory):
-    """Write the commit's files to `directory`."""
-    command = ["git", "archive", "--format=zip", "-0", commit, *EXPORTED_PATHS]
-    try:
-        process = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError) as error:
-        stop = pytest.fail if os.environ.get("CI") else pytest.skip
-        stop(
-            f"Requires git and the commit {commit}. In a shallow clone, run "
-            f"`git fetch --unshallow`. ({getattr(error, 'stderr', error)})"
-        )
-    with zipfile.ZipFile(io.BytesIO(process.stdout)) as archive:
-        archive.extractall(directory)
 
 
 def adapt(release, directory):
@@ -84,7 +68,7 @@ def test_examples_still_work(release, settings_module, tmp_path):
             "django_celery_beat", reason="`python3 -m tests` installs it."
         )
     directory, import_log = tmp_path / "release", tmp_path / "imports.log"
-    export(release.commit, directory)
+    export(release.commit, EXPORTED_PATHS, directory)
     adapt(release, directory)
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-pno:warnings"]
     # The import hook that rewrites assertions would bypass sitecustomize.py.
@@ -115,5 +99,5 @@ def test_examples_still_work(release, settings_module, tmp_path):
 def test_missing_history_fails_only_in_ci(ci, outcome, monkeypatch, tmp_path):
     monkeypatch.setenv("CI", ci)
     with pytest.raises(BaseException, match="unshallow") as caught:
-        export(40 * "f", tmp_path)
+        export(40 * "f", EXPORTED_PATHS, tmp_path)
     assert caught.type is outcome.Exception
