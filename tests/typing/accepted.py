@@ -49,12 +49,16 @@ async def async_task(order_id: int) -> str:
 def context_task(context: JobContext, order_id: int, *, fast: bool = False) -> str:
     assert_type(context.step("charge", len, "text"), int)
     context.progress(1, 2, "half")
+    assert_type(next(context.each("ids", [1], retry_failed=True)), int)
+    chunks = context.each("chunks", [1], chunk_size=2, retry_failed=False)
+    assert_type(next(chunks), list[int])
     return ""
 
 
 @task(takes_context=True)
 async def async_context_task(context: JobContext, order_id: int) -> int:
     assert_type(await context.astep("charge", abs, 1.5), float)
+    assert_type(await anext(context.aeach("ids", [1], retry_failed=True)), int)
     return 1
 
 

@@ -52,8 +52,8 @@ class Journal:
         #: How many of each signal's timeouts this run has passed.
         self.passed_timeouts = Counter[str]()
         self.begun_items: dict[str, BegunItem] = {}
-        #: The keys of each loop's failed items, by number. See failed_items.py.
-        self.failed_items: dict[str, dict[int, list[str | None]]] = {}
+        #: The details of each loop's failed items, by number. See failed_items.py.
+        self.failed_items: dict[str, dict[int, dict[str, Any]]] = {}
         #: The newest record of a step or signal, and that of a sleep or signal.
         self.last_step = self.last_pause = Record(0, "")
         self._scopes_with_waits: set[str] = set()
@@ -92,13 +92,13 @@ class Journal:
     def _index(self, records: list[Record]) -> None:
         errors, timeouts = defaultdict(list), Counter[str]()
         begun_items: dict[str, BegunItem] = {}
-        failed_items = defaultdict[str, dict[int, list[str | None]]](dict)
+        failed_items = defaultdict[str, dict[int, dict[str, Any]]](dict)
         for record in records:
             if record.kind == StepKind.ERROR:
                 errors[record.details["step"]].append(record)
             elif record.kind == StepKind.ITEMS:
-                loop, number, keys = record.details["failed"]
-                failed_items[loop][number] = keys
+                loop, number, _ = record.details["failed"]
+                failed_items[loop][number] = record.details
             elif record.has_timed_out:
                 signal = remove_kind_prefix(record.name)
                 timeouts[signal] += 1

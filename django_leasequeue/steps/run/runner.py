@@ -5,6 +5,7 @@ runs. See docs/steps.md for the rules. The StepRunner applies them with these mo
 
 - journal.py has the records of earlier runs, and places.py says where each belongs.
 - errors.py records and replays the errors that the task has caught.
+- retries.py decides which failed steps a retry calls again.
 - loops.py, waits.py and atomic.py implement the other methods of the context.
 """
 
@@ -33,8 +34,8 @@ from django_leasequeue.exceptions import (
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
+from django_leasequeue.steps import legacy
 from django_leasequeue.steps.lookups import get_stored_name
-from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.steps.run.atomic import call_and_record_atomically
 from django_leasequeue.steps.run.errors import CaughtErrors
 from django_leasequeue.steps.run.generators import (
@@ -78,10 +79,9 @@ class StepRunner:
         self.journal = Journal(self)
         self.results = StepResults(self)
         self.errors = CaughtErrors(self)
+        self.guesses = legacy.RunGuesses(self)
         #: The loops that the run has begun and not ended, or whose state has changed since.
         self.loops: dict[str, ResumableLoop] = {}
-        #: For each loop, the variables in which the task seems to keep totals.
-        self.totals: dict[str, set[str]] = {}
         #: The exception of a simulated crash, after which the run must not store anything.
         self.crash: type[BaseException] | None = None
         self._running = RunningSteps(job)
@@ -244,6 +244,10 @@ class StepRunner:
             self._used_names.discard(name)
             raise
 
+    def has_reached(self, name: str) -> bool:
+        """Return whether the run has got to the step, loop or error with this stored name."""
+        return name in self._used_names or bool(self.errors.get([name]))
+
     def release_names(self, names: list[str]) -> None:
         """Let the task repeat code that has failed. The code finds its records, as in a retry."""
         with self._lock:
@@ -254,7 +258,7 @@ class StepRunner:
         """Stop tracking the loops that the task has left inside a finished step or item."""
         for name in scope.names:
             self.loops.pop(name, None)
-            self.totals.pop(name, None)
+            self.guesses.forget_loop(name)
 
     def synchronize(self) -> WaitGenerator:
         """Record the errors and loops that the task has moved past, and load the journal."""
@@ -352,18 +356,7 @@ class StepRunner:
     def handle_task_error(self, error: BaseException) -> BaseException:
         """Prepare the job's next run, and return the exception that decides this run's outcome."""
         context = self.context
-        for loop, variables in tuple(self.totals.items()):
-            text = (
-                ": a later run skips the finished items of its loop %r, and so lacks their "
-                "changes to these variables: %s. Keep totals in the database."
-            )
-            log_job_message(
-                logger.warning,
-                self.job,
-                text,
-                remove_kind_prefix(loop),
-                ", ".join(sorted(variables)),
-            )
+        self.guesses.warn_of_totals()
         if context.suspension is None and context.step_error is None:
             self.errors.note_task_failure(error)
             if self.context.suspension is not None:
@@ -388,6 +381,13 @@ class StepRunner:
         await self._running.cancel_other_coroutines(deadline)
         await run_generator_async(self._running.wait_for_other_threads(deadline))
         await run_generator_async(self._try_to_save())
+
+    def save_last_errors(self) -> WaitGenerator:
+        """Store the errors that a successful task has caught last, so that they are counted."""
+        # No later run needs these records, so a failure must not change the outcome.
+        with contextlib.suppress(Exception):
+            if self.crash is None:
+                yield from with_timeout(self.errors.save(), _LAST_POSITIONS_SECONDS)
 
     def _save(self) -> WaitGenerator:
         if self.crash is not None:

@@ -19,6 +19,10 @@ from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.private_api.event_loops import get_running_loop_or_none
+from django_leasequeue.steps.run.generators import (
+    run_generator_async,
+    run_generator_blocking,
+)
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.connections.connection_threads import (
     AsyncTaskConnections,
@@ -190,9 +194,11 @@ def _call_sync_task(run: RunLifecycle) -> Outcome:
             steps.wait_for_running_steps(
                 _get_deadline_for_running_steps(context, outcome)
             )
-        return outcome
     finally:
         run.after_task()
+    if type(outcome) is Succeeded and (steps := context.get_step_runner()):
+        run_generator_blocking(steps.save_last_errors())
+    return outcome
 
 
 async def _await_async_task(
@@ -222,9 +228,11 @@ async def _await_async_task(
                 await steps.await_running_steps(
                     _get_deadline_for_running_steps(context, outcome)
                 )
-            return outcome
         finally:
             run.after_task()
+        if type(outcome) is Succeeded and (steps := context.get_step_runner()):
+            await run_generator_async(steps.save_last_errors())
+        return outcome
 
 
 def _get_deadline_for_running_steps(

@@ -124,6 +124,7 @@ SQL_TESTS = _test_paths(
     "steps/run/loops_replay",
     "steps/run/places",
     "steps/run/results",
+    "steps/run/retries",
     "steps/run/waits",
     "steps/send_signal",
     "steps/steps",

@@ -140,7 +140,7 @@ def test_error_with_a_fallback_is_retried_only_once_the_exception_is_collected(f
             raise RuntimeError(failed)
 
     with job_of(task, max_attempts=2) as job:
-        with pytest.raises(JobFailed, match="collect the exception itself"), fault():
+        with pytest.raises(JobFailed, match="had handled an error"), fault():
             run_jobs(through=3600)
         assert service.calls == NAMES
         describe = None
@@ -323,6 +323,7 @@ def use_chunks(context, service):
     [
         (use_no_step, 0),
         (use_chunks, 0),
+        (tolerate_some, 0),
         (tolerate_some, 1),
         (loop_over_the_failures, 0),
     ],

@@ -13,15 +13,15 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any
 
-from django_leasequeue.steps.run.frames import LIMITING_FUNCTIONS
+from django_leasequeue.steps.legacy.frames import LIMITING_FUNCTIONS
 
 # Matches a condition that a single failure makes true.
 _ANY_FAILURE_RE = re.compile(r"(?:len\()?(\w+)\)?(?: > 0| != 0| is not None)?")
 # Matches a step, or a call that passes the context on.
 _STEP_CALL_RE = re.compile(r"\.\w*step\(|[(= ](context|ctx)[,)]")
 _LOOP_OR_PAUSE_RE = re.compile(r"\b(context|ctx)\.a?(each|sleep|wait)")
-# Each of these matches a statement, and captures the variable that the statement changes.
 _ADDING_CALL = r"\.(?:add|append|extend|setdefault|update)\("
+# Each of these matches a statement, and captures the variable that the statement changes.
 _CHANGE_RE = re.compile(rf"^ *(\w+)(?:\[.*\]|\.\w+)?(?: \+?= |{_ADDING_CALL})", re.M)
 _GROWTH_RE = re.compile(
     rf"^ *(\w+)(?: \+= 1$| = True$|\[.*\] \+?= |(?:\[.*\])?{_ADDING_CALL})", re.M

@@ -1,0 +1,66 @@
+"""Decide which failed steps a retry calls again. These are the rules of docs/steps.md:
+
+1. Later runs get a step's recorded result or error.
+2. A retry calls again the steps whose errors the task raises: directly, with `from`, or in
+   an ExceptionGroup.
+3. Otherwise, a fallback step inside `except` settles the error.
+4. In a loop with `retry_failed=True`, a retry calls the other failed steps again, unless a
+   step outside such loops has failed the attempt. With False, finishing the item settles them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from django_leasequeue.states import StepKind
+from django_leasequeue.steps.run.places import get_item_numbers
+
+if TYPE_CHECKING:
+    from django_leasequeue.steps.run.errors import CaughtError
+    from django_leasequeue.steps.run.runner import StepRunner
+
+
+def find_errors_to_retry(
+    steps: StepRunner, errors: list[CaughtError], causes: set[CaughtError]
+) -> Iterator[CaughtError]:
+    """Yield the errors whose steps are called again. The task has raised the `causes`."""
+    retries_items = not causes or any(cause.retry_failed for cause in causes)
+    for caught in errors:
+        if caught in causes:
+            is_retried = True
+        elif caught.has_fallback:
+            is_retried = False
+        elif caught.retry_failed and retries_items:
+            is_retried = not _may_have_unreached_fallback(steps, caught)
+        else:
+            # An error counts as recorded only once the task has acted on it.
+            is_retried = not _has_moved_past(steps, caught)
+        if is_retried:
+            yield caught
+
+
+def _has_moved_past(steps: StepRunner, caught: CaughtError) -> bool:
+    return bool(
+        caught.record
+        or caught.is_followed
+        or caught.done_items
+        or steps.errors.pauses > caught.pauses
+    )
+
+
+def _may_have_unreached_fallback(steps: StepRunner, caught: CaughtError) -> bool:
+    """Return whether the run failed between a replayed error and a step that once followed."""
+    error = caught.record
+    if error is None or caught.done_items:
+        return False
+    numbers = get_item_numbers(error.place).items()
+    return any(
+        record.pk > error.pk
+        and record.kind in (None, StepKind.ERROR, StepKind.LOOP)
+        # An `except` block is at the error's place, or encloses that place.
+        and record.place.keys() <= error.place.keys()
+        and get_item_numbers(record.place).items() <= numbers
+        and not steps.has_reached(record.name)
+        for record in steps.journal.records.values()
+    )
