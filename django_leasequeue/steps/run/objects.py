@@ -49,6 +49,8 @@ _HEADER_CLASSES = {
     "CIMultiDictProxy",
 }
 _SECRET_HEADER_RE = re.compile("auth|cookie|key|secret|token", re.IGNORECASE)
+# Matches a URL's user and password, with its scheme as group 1, or its query and fragment.
+_SECRET_URL_PARTS_RE = re.compile(r"^([^/?#]*//)?[^/?#]*@|[?#].*", re.DOTALL)
 
 
 class Describer:
@@ -145,12 +147,37 @@ def _get_kept_attributes(value: Any) -> dict[str, Any]:
             part = getattr(value, name, None)
         if issubclass(type(part), int | str):
             kept[name] = part
+    if _is_request(value):
+        kept |= {"method": value.method, "url": _clean_url(value.url)}
     if "status_code" in kept:
+        # In httpx, a response's `request` and `url` are properties that read `_request`.
+        state = getattr(value, "__dict__", {})
+        request: Any = state.get("request", state.get("_request"))
+        if _is_request(request):
+            url = state.get("url") or request.url
+            kept |= {"request": request, "url": _clean_url(url)}
         kept["headers"] = getattr(value, "headers", None)
         # Don't download a streamed body. A response that has read its body holds it as bytes.
-        if bytes in map(type, getattr(value, "__dict__", {}).values()):
+        if bytes in map(type, state.values()):
             kept |= {"text": value.text, "content": value.content}
     return kept
+
+
+def _is_request(value: object) -> bool:
+    """Return whether the value looks like an HTTP request, without calling a property."""
+    method, url = (inspect.getattr_static(value, n, None) for n in ("method", "url"))
+    return type(method) is str and type(url).__name__ in ("str", "URL")
+
+
+def _clean_url(url: object) -> "str | Placeholder":
+    """Return the URL without its user, password, query and fragment."""
+    text = _SECRET_URL_PARTS_RE.sub(r"\1", str(url))
+    if type(url) is str:
+        return text
+    # Unlike a string, a placeholder reports the use of an attribute such as `url.params`.
+    return Placeholder(
+        ["missing", "URL", {"_str": ["json", text]}], raise_attribute_error
+    )
 
 
 def _get_state(error: BaseException) -> dict[str, Any]:
@@ -327,6 +354,8 @@ class Placeholder:
     def __str__(self) -> str:
         if self._name in _TASK_RESULT_CLASSES:
             return str(self.id)
+        if "_str" in vars(self):
+            return str(self._str)
         self._report_use()
 
     def __repr__(self) -> str:
