@@ -308,6 +308,7 @@ if TYPE_CHECKING:
 
         user_can_view_data: bool
         redaction: Redaction | None
+        failed_steps_cache: int
         recent_steps_cache: list[StepWithResultPrefix]
         last_error: str
         site_name: str

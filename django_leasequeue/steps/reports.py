@@ -26,8 +26,10 @@ from django.db.models.functions import Left
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.lookups import (
+    MAX_STEP_NAME_LENGTH,
     OPEN_WAIT,
     UNRECEIVED_SIGNAL,
     filter_recorded_steps,
@@ -109,6 +111,24 @@ def load_awaited_signals(job: Job) -> list[str]:
         for step in load_open_steps(job)
         if step.kind == StepKind.SIGNAL and step.signalled_at is None
     ]
+
+
+def count_failed_steps(job: Job) -> int:
+    """Return the number of steps in the job's round that have an error and no result."""
+    steps = job.steps.using(job._state.db).filter(round=job.round).order_by()
+    names, truncated_ids = set[str](), []
+    for pk, name in steps.filter(kind=StepKind.ERROR.value).values_list("pk", "name"):
+        if len(name) < MAX_STEP_NAME_LENGTH:
+            names.add(remove_kind_prefix(name))
+        else:
+            truncated_ids.append(pk)
+    # The details have the step's full name, but can be large.
+    for ids in sorted_id_batches(truncated_ids):
+        batch = steps.filter(pk__in=ids).values_list("details", flat=True)
+        names.update(details["step"] for details in batch)
+    if names:
+        names -= set(steps.filter(kind=None).values_list("name", flat=True))
+    return len(names)
 
 
 def remove_kind_prefix(stored_name: str) -> str:

@@ -65,6 +65,7 @@ ERRORS_FIELD = display.make_field_display(Job, "errors", render_errors)
 EVENTS_FIELD = display.make_field_display(Job, "events", job_page.render_events)
 STEPS_FIELD: Any = steps
 LONG_STEPS_FIELD: Any = job_page.long_steps
+FAILED_STEPS_FIELD: Any = job_page.failed_steps
 TIMELINE_FIELD: Any = timeline
 _DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
 # A job's page leaves out the fields that are empty. Each field name maps to the model
@@ -193,6 +194,7 @@ class JobAdmin(
             ("queue_link", "priority", "attempts_made", "worker_link"),
             ("share_link", "share_weight"),
             "why",
+            FAILED_STEPS_FIELD,
             *_make_json_displays("progress"),
             ERRORS_FIELD,
             ARGS_FIELD,
@@ -306,6 +308,8 @@ class JobAdmin(
             optional["steps"] = ()
         if not job_page.get_current_long_steps(obj):
             optional["long_steps"] = ()
+        if not job_page.failed_steps(obj):
+            optional["failed_steps"] = ()
         first, *others = display.omit_empty_fields(obj, fieldsets, optional)
         return [hidden_data.explain_hidden_values(obj, first), *others]
 

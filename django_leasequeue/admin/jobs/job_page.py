@@ -44,6 +44,7 @@ from django_leasequeue.models import GroupWait, Job, Schedule, Step
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.reports import (
     MAX_STEP_RESULT_CHARS,
+    count_failed_steps,
     describe_step_state,
     is_unreceived_signal,
     remove_kind_prefix,
@@ -321,6 +322,16 @@ def long_steps(job: AnnotatedJob) -> str:
         "truncated_count": MAX_SHOWN_STEPS if _has_unshown_steps(job) else None,
     }
     return render_to_string("admin/leasequeue/long_steps.html", context)
+
+
+@admin.display(description=gettext_lazy("Steps with an error and no result"))
+def failed_steps(job: AnnotatedJob) -> int:
+    """Return the number of the job's failed steps, which is cached on the instance."""
+    if not hasattr(job, "failed_steps_cache"):
+        has_errors = any(step.kind == StepKind.ERROR for step in get_recent_steps(job))
+        needs_query = has_errors or len(get_recent_steps(job)) > MAX_SHOWN_STEPS
+        job.failed_steps_cache = count_failed_steps(job) if needs_query else 0
+    return job.failed_steps_cache
 
 
 def _has_unshown_steps(job: AnnotatedJob) -> bool:

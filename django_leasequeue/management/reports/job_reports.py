@@ -47,6 +47,7 @@ from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL
 from django_leasequeue.steps.reports import (
+    count_failed_steps,
     current_wait_expression,
     describe_step_state,
     get_steps_with_result_prefix,
@@ -344,6 +345,7 @@ def show_job(context: CommandContext) -> str | None:
     }
     columns["run_at"] = job.due_at
     steps = _fetch_steps(job)
+    columns["failed_steps"] = failed_steps = count_failed_steps(job) if steps else 0
     redaction = registry.get_redaction(registry.find(job.task), job.args, job.kwargs)
     if redaction is not None:
         columns = redaction.redact_columns(columns)
@@ -393,6 +395,11 @@ def show_job(context: CommandContext) -> str | None:
             )
             for name, related in links.items()
             if related
+        )
+    if failed_steps:
+        context.stdout.write_blank_line()
+        context.stdout.write_text(
+            f"Steps with an error and no result: {failed_steps:,}"
         )
     _print_steps(context, job, steps)
     context.stdout.write_blank_line()

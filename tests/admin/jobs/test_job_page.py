@@ -48,7 +48,7 @@ def test_page_has_every_column(model, shows):
     fields = flatten_fieldsets(shows.fieldsets)
     names = {getattr(name, "__name__", name) for name in fields}
     extra = {"attempts_made", "dedup_holder", "why", "timeline", "neighbours"}
-    extra |= {"awaited_group", "state", "workflow", "long_steps"}
+    extra |= {"awaited_group", "state", "workflow", "long_steps", "failed_steps"}
     names = names - extra | {"id"}
     if model is Job:
         names |= {"attempts", "max_attempts", "group_wait", "dependencies"}

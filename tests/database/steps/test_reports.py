@@ -1,5 +1,6 @@
 """How why(), the timeline, the admin and the commands report loops, sleeps and signals."""
 
+from contextlib import suppress
 from decimal import Decimal
 from itertools import pairwise
 
@@ -7,14 +8,22 @@ import pytest
 
 from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.jobs.why.obstacles import PendingState
+from django_leasequeue.management.reports.job_reports import MAX_SHOWN_STEPS
 from django_leasequeue.models import Job
-from django_leasequeue.steps.reports import MAX_OPEN_STEPS
+from django_leasequeue.steps.reports import MAX_OPEN_STEPS, count_failed_steps
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker import run_job
 from django_leasequeue.worker.reporting.drain import describe_pending_jobs
-from tests.admin.pages import JOBS, create_step, listed_ids, page
+from tests.admin.pages import (
+    JOBS,
+    create_step,
+    field_text,
+    get_job_page,
+    listed_ids,
+    page,
+)
 from tests.database.jobs.why.test_obstacles import WORKER_OPTIONS
 from tests.database.management.commands.test_jobs import jobs  # noqa: F401
 from tests.support.factories import JobFactory
@@ -241,6 +250,47 @@ def test_show(order_task, command, is_shown):
     assert "5 done" in others
     for output in (text.out, as_json.out):
         assert (SECRET in output, '"key"' in output) == (is_shown, is_shown)
+
+
+def run_steps(failing, succeeding=()):
+    """Return a succeeded job that has called steps with these names, the failing ones first."""
+
+    def call_steps(context):
+        for name in failing:
+            with suppress(ValueError):
+                context.step(name, int, "not a number")
+        for name in (*succeeding, "last"):
+            context.step(name, lambda: None)
+
+    with job_of(call_steps) as job:
+        assert advance(job).status == "succeeded"
+    return job
+
+
+@pytest.mark.parametrize("later_steps", [0, MAX_SHOWN_STEPS + 1])
+def test_failed_steps_of_the_round_are_counted(command, admin_client, later_steps):
+    label = "Steps with an error and no result"
+    job = run_steps(["a:1", "a:1", "a:2", "b"], ["b", *map(str, range(later_steps))])
+    assert field_text(get_job_page(admin_client, job), "failed_steps") == "2"
+    assert f"{label}: 2\n" in command("show", job.pk).out
+    assert command("show", job.pk, "--json").json["failed_steps"] == 2
+    job.retry(warn=False)
+    assert label not in get_job_page(admin_client, job) + command("show", job.pk).out
+    assert command("show", job.pk, "--json").json["failed_steps"] == 0
+
+
+@pytest.mark.parametrize("length", [1, 235, 236, 237, 255])
+def test_failed_steps_are_told_apart_by_their_full_names(length):
+    names = [end.rjust(length, "🙂") for end in "aAä "]
+    assert count_failed_steps(run_steps(names * 2, names[:1])) == 3
+
+
+def test_counting_failed_steps_reads_no_details_for_short_names():
+    job = run_steps("abc")
+    with capture_statements() as statements:
+        assert count_failed_steps(job) == 3
+    assert len(statements) == 2
+    assert not [sql for sql in statements if "details" in sql]
 
 
 def test_signal_command(order_task, command):

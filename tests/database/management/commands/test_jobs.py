@@ -273,6 +273,7 @@ def test_show(jobs):
         "after",
         "followers",
         "steps",
+        "failed_steps",
         "loops",
         "sleeps",
         "signals",
