@@ -64,6 +64,7 @@ def test_welcome_mail_is_committed_with_the_user_and_retried(page, rf):
     assert [message.to for message in mail.outbox] == [["ann@example.com"]]
 
 
+@pytest.mark.usefixtures("needs_no_guess")
 def test_billing_survives_a_crash_an_outage_and_a_second_start(page):
     page.run("Monthly billing")
     charge = page.shop.payments.charge
@@ -119,6 +120,7 @@ def upload(client, content=CATALOG):
 
 
 @pytest.mark.parametrize("interrupt", [simulate_crash, simulate_shutdown])
+@pytest.mark.usefixtures("needs_no_guess")
 def test_import_continues_and_reports_progress(page, admin_client, tmp_path, interrupt):
     install_import_recipe(page, tmp_path)
     url = upload(admin_client) + "?json"
@@ -147,6 +149,7 @@ def test_only_the_uploader_sees_an_import(page, admin_client, client, tmp_path):
     assert admin_client.get(f"/imports/{job.pk}/").status_code == 404
 
 
+@pytest.mark.usefixtures("needs_no_guess")
 def test_invalid_files_fail_at_once_and_are_kept(page, admin_client, tmp_path):
     install_import_recipe(page, tmp_path)
     for content in (b"\xff", b"sku\nA", CATALOG + b"A,Tea,free", CATALOG + b"A"):

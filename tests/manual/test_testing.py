@@ -2,9 +2,12 @@
 
 import unittest
 
+import pytest
+
 from django_leasequeue.testing import capture_jobs, run_jobs
 
 
+@pytest.mark.usefixtures("needs_no_guess")
 def test_examples(manual):
     page = manual("testing.md")
     page.run()

@@ -32,6 +32,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "was_interrupted",
     "close_interruptible_block",
     "stop_state",
+    "get_step_runner",
     "next_sigterm_wait_at",
     "lost_database",
     "lose",
