@@ -41,8 +41,10 @@ def decide_wholesale_order(order, *, approved, by):
 
     Return False if another decision came first, or if the job has stopped waiting.
     """
+    if order.job is None:
+        return False
     try:
-        if order.job is None or not order.job.signal("approval", approved):
+        if not order.job.signal("approval", approved, refuse_late=True):
             return False
     except SignalRefused:
         return False

@@ -20,6 +20,7 @@ from shop.orders import (
 )
 from shop.tasks import book_stock, build_report, send_receipt, take_stock
 
+from django_leasequeue import Snooze
 from django_leasequeue.testing import (
     assert_dispatched,
     assert_idempotent,
@@ -157,6 +158,16 @@ class WholesaleOrderTests(TestCase):
     def test_order_expires_without_decision(self):
         run_jobs(through=timedelta(days=4))
         self.assertContains(self.run_action("approve"), "no longer awaits")
+        self.assert_order("expired", stock=100)
+        self.assertIsNone(self.order.approved)
+
+    def test_late_approval_is_refused_while_job_is_unfinished(self):
+        with moving_clock():
+            run_jobs()
+            with mock.patch.object(WholesaleOrder, "expire", side_effect=Snooze(86400)):
+                run_jobs(through=timedelta(days=3, hours=1))
+            self.assertContains(self.run_action("approve"), "no longer awaits")
+            run_jobs(through=timedelta(days=2))
         self.assert_order("expired", stock=100)
         self.assertIsNone(self.order.approved)
 
