@@ -11,9 +11,9 @@ def ignore(self, *args):
 
 class RunGuesses:
     __init__ = note_error = note_step = note_collection = ignore
-    forget_loop = warn_of_totals = ignore
+    forget_loop = warn_of_totals = warn_of_guess = ignore
 
-    def blame(self, error, errors, scope):
+    def handle_failure(self, error, errors, scope):
         return set()
 
 

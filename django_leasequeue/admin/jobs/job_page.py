@@ -328,9 +328,7 @@ def long_steps(job: AnnotatedJob) -> str:
 def failed_steps(job: AnnotatedJob) -> int:
     """Return the number of the job's failed steps, which is cached on the instance."""
     if not hasattr(job, "failed_steps_cache"):
-        has_errors = any(step.kind == StepKind.ERROR for step in get_recent_steps(job))
-        needs_query = has_errors or len(get_recent_steps(job)) > MAX_SHOWN_STEPS
-        job.failed_steps_cache = count_failed_steps(job) if needs_query else 0
+        job.failed_steps_cache = count_failed_steps(job) if get_recent_steps(job) else 0
     return job.failed_steps_cache
 
 

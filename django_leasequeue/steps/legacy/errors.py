@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING
 
 from django_leasequeue.steps.legacy import frames
 from django_leasequeue.steps.reports import remove_kind_prefix
-from django_leasequeue.steps.run.blame import find_causes
+from django_leasequeue.steps.run.blame import (
+    INTERRUPTIONS,
+    add_settled_note,
+    find_causes,
+)
 from django_leasequeue.steps.run.frames import get_calling_frame, get_module
 from django_leasequeue.steps.run.places import Item, Scope
 from django_leasequeue.worker.reporting.log import log_job_message, logger
@@ -33,6 +37,8 @@ class RunGuesses:
         self._collected: set[CaughtError] = set()
         # The newest error, the frame that got it, and the sizes of that frame's collections.
         self._latest: tuple[CaughtError, FrameType, dict[int, int]] | None = None
+        # A step that a guess has decided about, and whether the next run calls that step.
+        self._decision: tuple[str, bool] | None = None
 
     def note_error(self, caught: CaughtError) -> None:
         """Note that a step is raising an error."""
@@ -70,7 +76,20 @@ class RunGuesses:
             args = remove_kind_prefix(loop), ", ".join(sorted(variables))
             log_job_message(logger.warning, self._steps.job, text, *args)
 
-    def blame(
+    def warn_of_guess(self) -> None:
+        """Log a warning if a guess has decided whether a failed step is called again."""
+        if self._decision is not None:
+            step, is_retried = self._decision
+            text = (
+                ": the task has caught an error of its step %r, and the worker guesses that "
+                "the next run %s call that step again. To call it again, use `raise ... from "
+                "error`. To settle the error, run a fallback step inside `except`, and raise "
+                "only after that block."
+            )
+            verb = "should" if is_retried else "should not"
+            log_job_message(logger.warning, self._steps.job, text, step, verb)
+
+    def handle_failure(
         self, error: BaseException, errors: list[CaughtError], scope: Scope | None
     ) -> set[CaughtError]:
         """Return those of `errors` that seem to have made the task or a step's function raise.
@@ -80,6 +99,7 @@ class RunGuesses:
         self.note_collection()
         get_errors = self._steps.errors.get
         blamed = get_errors(find_causes(error))
+        has_known_cause = bool(blamed) or isinstance(error, INTERRUPTIONS)
         is_own = not blamed and frames.is_raised_by_task(error, self.task_modules)
         if is_own:
             handling = get_errors(find_causes(error, with_context=True))
@@ -94,9 +114,13 @@ class RunGuesses:
             self._collected.update(caught for caught in errors if caught.done_items)
         if is_own:
             blamed.update(filter(self._is_unhandled, errors))
-            for name, loop in tuple(self._steps.loops.items()):
-                if scope is None or name in scope.names:
-                    loop.reopen_break()
+            for loop in self._steps.get_loops(scope).values():
+                loop.reopen_break_unless_paused()
+            if scope is None and (kept := [e for e in errors if e not in blamed]):
+                add_settled_note(error, kept[0].step)
+        for caught in errors:
+            if caught in blamed or not (has_known_cause or caught.has_fallback):
+                self._decision = caught.step, caught in blamed
         return blamed.intersection(errors)
 
     def _is_long_past(self, caught: CaughtError) -> bool:

@@ -48,8 +48,10 @@ class LoopGuesses:
         self._counts: dict[str, int] = {}
         # The code that has asked for the current item.
         self._callers: list[CodeType] = []
-        # The caller's variables that were zero or empty before the first item, and still are.
+        # The caller's variables that were zero or empty before the first item, and are no totals.
         self._empty_variables: set[str] = set()
+        # The sizes of those that only failed items have changed, under `retry_failed=True`.
+        self._refilled: dict[str, int] = {}
 
     def load(self, done: int) -> None:
         """Find the lost items of earlier runs. `done` is the loop's position."""
@@ -69,10 +71,7 @@ class LoopGuesses:
         if not self._callers:
             self._empty_variables = frames.get_empty_variables(frame)
         elif self._empty_variables and frame.f_code is self._callers[-1]:
-            totals = self._empty_variables - frames.get_empty_variables(frame)
-            self._empty_variables -= totals
-            if totals and not (item and item.has_errors_to_retry):
-                loop.steps.guesses.totals.setdefault(self._name, set()).update(totals)
+            self._note_totals(frame, item)
         self._callers = [consumer.f_code for consumer in consumers]
 
     def is_break(self, frame: FrameType | None) -> bool:
@@ -137,15 +136,25 @@ class LoopGuesses:
         )
         raise steps.fail(error, permanently=True)
 
+    def _note_totals(self, frame: FrameType, item: Item | None) -> None:
+        """Note the variables that the item has changed, and that a later run won't refill."""
+        filled = self._empty_variables - frames.get_empty_variables(frame)
+        sizes = {name: _count(frame.f_locals.get(name)) for name in filled}
+        if item and item.errors_to_replay:
+            self._refilled = sizes
+        elif totals := {name for name, _ in sizes.items() - self._refilled.items()}:
+            self._empty_variables -= totals
+            self._loop.steps.guesses.totals.setdefault(self._name, set()).update(totals)
+            if self._loop.retry_failed and item and not item.has_steps:
+                variables = find_failure_variables(frame.f_code, frame.f_lineno)
+                if names := totals & variables.unreliable:
+                    _warn_of_lost_failures(min(names))
+
     def _watch(self, frame: FrameType, item: Item | None) -> set[str]:
         """Note whether the item has failed. Return the variables that a later run refills."""
         self.variables = find_failure_variables(frame.f_code, frame.f_lineno)
         if item is None and (names := self.variables.unreliable & {*frame.f_locals}):
-            warn_at_caller(
-                f"After a deploy, a crash, a sleep or a retry, {min(names)!r} lacks the "
-                "failures of the items that context.each() has finished. Keep totals in the "
-                f"database. {_ADVICE}"
-            )
+            _warn_of_lost_failures(min(names))
         restored = set()
         for name in self.variables.watched:
             value = frame.f_locals.get(name)
@@ -178,6 +187,14 @@ class LoopGuesses:
             errors = [caught for caught in errors if not caught.has_fallback]
         # A chunk also has rows that succeeded, which the task may have deleted.
         return is_changed and bool(errors) and len(item.keys) == 1
+
+
+def _warn_of_lost_failures(name: str) -> None:
+    warn_at_caller(
+        f"After a deploy, a crash, a sleep or a retry, {name!r} lacks the "
+        "failures of the items that context.each() has finished. Keep totals in the "
+        f"database. {_ADVICE}"
+    )
 
 
 def _count(value: object) -> int:

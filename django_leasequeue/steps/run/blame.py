@@ -1,5 +1,7 @@
 """Find the errors of steps behind the exception that has ended an attempt."""
 
+import contextlib
+
 from django_leasequeue.exceptions import (
     JobCancelled,
     JobRunAborted,
@@ -46,3 +48,13 @@ def find_causes(error: BaseException | None, with_context: bool = False) -> set[
             if other is not None and id(other) not in known
         ]
     return names
+
+
+def add_settled_note(error: BaseException, step: str) -> None:
+    """Explain in the traceback of a failed attempt why the retry doesn't call a step."""
+    with contextlib.suppress(AttributeError):  # The exception may be frozen.
+        error.add_note(
+            f"The task had handled an error of its step {step!r}, so a retry doesn't call "
+            "that step again. If it should, use `raise ... from error`, or raise an "
+            "ExceptionGroup of the errors."
+        )

@@ -28,6 +28,9 @@ from django_leasequeue.tasks.values import serialization
 Description = list[Any]
 #: Called with the name of a class, when the task needs an instance that wasn't stored.
 OnMissing = Callable[[str], NoReturn]
+#: The name for a URL that was shortened. If OnMissing raises AttributeError, the task gets
+#: the short URL.
+FULL_URL = "full URL"
 
 MAX_DEPTH, MAX_MESSAGE_LENGTH = 8, 10_000
 # The attribute that marks the exception classes that rebuild() creates.
@@ -148,14 +151,14 @@ def _get_kept_attributes(value: Any) -> dict[str, Any]:
         if issubclass(type(part), int | str):
             kept[name] = part
     if _is_request(value):
-        kept |= {"method": value.method, "url": _clean_url(value.url)}
+        kept |= {"method": value.method, **_get_url_attributes(value.url)}
     if "status_code" in kept:
         # In httpx, a response's `request` and `url` are properties that read `_request`.
         state = getattr(value, "__dict__", {})
         request: Any = state.get("request", state.get("_request"))
         if _is_request(request):
             url = state.get("url") or request.url
-            kept |= {"request": request, "url": _clean_url(url)}
+            kept |= {"request": request, **_get_url_attributes(url)}
         kept["headers"] = getattr(value, "headers", None)
         # Don't download a streamed body. A response that has read its body holds it as bytes.
         if bytes in map(type, state.values()):
@@ -169,15 +172,15 @@ def _is_request(value: object) -> bool:
     return type(method) is str and type(url).__name__ in ("str", "URL")
 
 
-def _clean_url(url: object) -> "str | Placeholder":
-    """Return the URL without its user, password, query and fragment."""
+def _get_url_attributes(url: object) -> dict[str, Any]:
+    """Return the URL as `url`, or as `_short_url` without its credentials, query and fragment."""
     text = _SECRET_URL_PARTS_RE.sub(r"\1", str(url))
+    name = "url" if text == str(url) else "_short_url"
     if type(url) is str:
-        return text
+        return {name: text}
     # Unlike a string, a placeholder reports the use of an attribute such as `url.params`.
-    return Placeholder(
-        ["missing", "URL", {"_str": ["json", text]}], raise_attribute_error
-    )
+    description = ["missing", "URL", {"_str": ["json", text]}]
+    return {name: Placeholder(description, raise_attribute_error)}
 
 
 def _get_state(error: BaseException) -> dict[str, Any]:
@@ -361,7 +364,11 @@ class Placeholder:
     def __repr__(self) -> str:
         return f"<{self._name} that was not stored>"
 
-    def __getattr__(self, name: str) -> NoReturn:
+    def __getattr__(self, name: str) -> Any:
+        if name == "url" and "_short_url" in vars(self):
+            with contextlib.suppress(AttributeError):
+                self._on_missing(FULL_URL)
+            return self._short_url
         # Libraries probe objects for special names.
         if name.startswith("_"):
             raise AttributeError(name)

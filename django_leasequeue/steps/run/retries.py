@@ -25,16 +25,16 @@ def find_errors_to_retry(
     steps: StepRunner, errors: list[CaughtError], causes: set[CaughtError]
 ) -> Iterator[CaughtError]:
     """Yield the errors whose steps are called again. The task has raised the `causes`."""
-    retries_items = not causes or any(cause.retry_failed for cause in causes)
+    has_outside_step_failed = causes and not any(e.retry_failed for e in causes)
     for caught in errors:
         if caught in causes:
             is_retried = True
         elif caught.has_fallback:
             is_retried = False
-        elif caught.retry_failed and retries_items:
+        elif caught.retry_failed and not has_outside_step_failed:
             is_retried = not _may_have_unreached_fallback(steps, caught)
         else:
-            # An error counts as recorded only once the task has acted on it.
+            # No work depends on an error that the task hasn't moved past.
             is_retried = not _has_moved_past(steps, caught)
         if is_retried:
             yield caught
@@ -50,7 +50,7 @@ def _has_moved_past(steps: StepRunner, caught: CaughtError) -> bool:
 
 
 def _may_have_unreached_fallback(steps: StepRunner, caught: CaughtError) -> bool:
-    """Return whether the run failed between a replayed error and a step that once followed."""
+    """Return whether the run failed before a step that followed the error in an earlier run."""
     error = caught.record
     if error is None or caught.done_items:
         return False

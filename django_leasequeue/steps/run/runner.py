@@ -64,9 +64,9 @@ if TYPE_CHECKING:
 # If an async step is cancelled after its function has returned, it keeps trying to
 # record the result for this long. This must be less than TIMEOUT_GRACE_SECONDS.
 _CANCELLED_STEP_GRACE_SECONDS = 2.0
-# Seconds to spend on storing the positions of loops after their task has failed. This
+# Seconds to spend on storing errors and positions after the task has ended. This
 # must be less than TIMEOUT_GRACE_SECONDS.
-_LAST_POSITIONS_SECONDS = 2.0
+_FINAL_SAVE_SECONDS = 2.0
 
 
 class StepRunner:
@@ -254,6 +254,11 @@ class StepRunner:
             self._used_names.difference_update(names)
             self._released_names.update(names)
 
+    def get_loops(self, scope: Scope | None) -> dict[str, ResumableLoop]:
+        """Return the tracked loops inside a step, or those of the whole task for None."""
+        loops = self.loops.copy().items()
+        return {name: loop for name, loop in loops if not scope or name in scope.names}
+
     def forget_loops(self, scope: Scope) -> None:
         """Stop tracking the loops that the task has left inside a finished step or item."""
         for name in scope.names:
@@ -387,7 +392,7 @@ class StepRunner:
         # No later run needs these records, so a failure must not change the outcome.
         with contextlib.suppress(Exception):
             if self.crash is None:
-                yield from with_timeout(self.errors.save(), _LAST_POSITIONS_SECONDS)
+                yield from with_timeout(self.errors.save(), _FINAL_SAVE_SECONDS)
 
     def _save(self) -> WaitGenerator:
         if self.crash is not None:
@@ -399,7 +404,7 @@ class StepRunner:
     def _try_to_save(self) -> WaitGenerator:
         """Store the positions of the loops, without letting a failure change the outcome."""
         try:
-            yield from with_timeout(self._save(), _LAST_POSITIONS_SECONDS)
+            yield from with_timeout(self._save(), _FINAL_SAVE_SECONDS)
         except JobRunAborted:
             pass  # The lost lease is logged with the outcome.
         except Exception as error:

@@ -285,12 +285,12 @@ def test_failed_steps_are_told_apart_by_their_full_names(length):
     assert count_failed_steps(run_steps(names * 2, names[:1])) == 3
 
 
-def test_counting_failed_steps_reads_no_details_for_short_names():
+def test_counting_failed_steps_reads_no_details_of_errors_with_short_names():
     job = run_steps("abc")
     with capture_statements() as statements:
         assert count_failed_steps(job) == 3
-    assert len(statements) == 2
-    assert not [sql for sql in statements if "details" in sql]
+    errors, _failed_items, results = statements
+    assert "details" not in errors + results
 
 
 def test_signal_command(order_task, command):

@@ -5,9 +5,9 @@ from contextlib import suppress
 import pytest
 from django.db import DataError
 
+from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.models import Step
 from django_leasequeue.steps.run import errors
-from django_leasequeue.testing import simulate_shutdown
 from tests.support.long_work import Service, finish
 
 
@@ -79,13 +79,33 @@ def test_failed_attempt_warns_if_a_guess_decides(ending, guess, calls, caplog):
         assert "`raise ... from error`" in warning and "inside `except`" in warning
 
 
-def test_failures_without_steps_warn_despite_the_argument(caplog):
+def test_loop_without_steps_warns_despite_the_argument():
     def task(context):
         failed = []
         for name in context.each("names", [*"ab"], retry_failed=True):
-            failed.append(name)
+            try:
+                int(name)
+            except ValueError:
+                failed.append(name)
+        return failed
 
-    with simulate_shutdown(after="names"):
+    with pytest.warns(RuntimeWarning, match="'failed' lacks the failures"):
+        finish(task)
+
+
+@pytest.mark.parametrize("texts", [["1", ""], ["x", ""]])
+def test_failure_outside_the_step_warns_despite_the_argument(texts, caplog):
+    def task(context):
+        failed = []
+        for text in context.each("texts", texts, retry_failed=True):
+            try:
+                context.step(text, int, text[0])
+            except (IndexError, ValueError):
+                failed.append(text)
+        if failed:
+            raise RuntimeError
+
+    with pytest.raises(JobFailed):
         finish(task)
     assert find_warnings(caplog, "these variables: failed.")
 

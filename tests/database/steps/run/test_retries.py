@@ -1,14 +1,16 @@
 """Tests of the rules for retries. Each test runs with the guesses and without them."""
 
 import asyncio
-from contextlib import nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_leasequeue import Snooze
 from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.steps.reports import count_failed_steps
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
 from tests.models import Effect
 from tests.support.long_work import Service, create_rows, finish, job_of
@@ -181,6 +183,7 @@ def test_continuing_repeats_failed_atomic_steps_of_unmatched_rows(chunk_size):
         for failed in ("ac", "c"):
             with pytest.raises(JobFailed, match=f"RuntimeError: {failed}"):
                 run_jobs()
+            assert count_failed_steps(job) == len(failed)
             with transaction.atomic():
                 job.resume(keep_steps=True)
         run_jobs()
@@ -276,6 +279,76 @@ def test_loop_that_gave_up_continues_in_the_retry(limit, sleeps):
 
     finish(task, max_attempts=2)
     assert service.calls == NAMES[:limit] + NAMES
+
+
+def test_loop_that_gave_up_for_the_failures_of_another_continues():
+    service = Service(a=[OSError()])
+
+    def task(context):
+        failed = 0
+        for part in ("a", "bcd"):
+            for name in context.each(part, [*part], retry_failed=True):
+                failed += fails(context, service, name)
+                if failed:
+                    break
+        check(failed)
+
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == "abacd"
+
+
+@pytest.mark.parametrize("outer", [True, None, False])
+def test_inner_loop_that_gave_up_continues(outer):
+    service = Service(a=[OSError()])
+
+    def task(context):
+        failed = 0
+        for part in context.each("parts", ["abc", "de"], retry_failed=outer):
+            for name in context.each(part, [*part], retry_failed=True):
+                if fails(context, service, name):
+                    failed += 1
+                    break
+        check(failed)
+
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == "adeabc"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_items_can_run_their_steps_in_a_thread_that_is_older_than_the_loop():
+    service = Service(a=[OSError()])
+
+    def task(context):
+        def send(name):
+            with closing(connection):
+                return fails(context, service, name)
+
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(int).result()
+            check([name for name in each(context) if pool.submit(send, name).result()])
+
+    with simulate_shutdown(after="c"):
+        finish(task, max_attempts=2)
+    assert "".join(service.calls) == "abcdea"
+
+
+def test_parallel_fallbacks_inside_one_step_settle_the_error():
+    service = Service(a=[OSError()])
+
+    async def task(context):
+        async def fall_back():
+            await asyncio.gather(*(context.astep(name, int) for name in "IM"))
+
+        async for name in context.aeach("names", NAMES, retry_failed=True):
+            try:
+                await context.astep(name, service, name)
+            except OSError:
+                await context.astep("fallback", fall_back)
+        check(True)
+
+    with pytest.raises(JobFailed, match="had handled an error of its step 'a'"):
+        finish(task, max_attempts=2)
+    assert service.calls == NAMES
 
 
 @pytest.mark.parametrize("pause", [0, 60])
