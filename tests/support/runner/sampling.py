@@ -45,6 +45,7 @@ CORE_TESTS = {
         *FEATURES,
         *UPGRADE,
         "crash/test_demo.py::test_demo_prints_expected_counts",
+        "crash/test_released_steps.py::test_tasks_do_the_same_work",
         "model/test_examples.py",
         "released/",
         "unit/repository/",
