@@ -15,6 +15,10 @@ from django.db import connection
 from django_leasequeue.tasks import registry
 
 
+class Declined(Exception):
+    pass
+
+
 @contextmanager
 def install_shop(directory):
     """Yield the package `shop`, with its tables, a few rows and mocks of outside services.
@@ -28,6 +32,8 @@ def install_shop(directory):
     for name in ("payments", "search", "shipping"):
         setattr(shop, name, mock.Mock(name=name))
     shop.payments.charge.return_value = "ch_1001"
+    shop.payments.Declined = Declined
+    shop.payments.send_invoice.return_value = None
     shop.payments.refund.return_value = shop.search.update.return_value = None
     shop.shipping.create_label.return_value = "label_2001"
     # Overriding INSTALLED_APPS would call ready() of every other app again.

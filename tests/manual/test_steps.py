@@ -106,6 +106,15 @@ def test_billing_charges_every_order_once(shop, interrupt):
     assert str([orders[0].pk, orders[2].pk]) in str(job.errors)
 
 
+def test_billing_does_not_charge_an_invoiced_order(shop):
+    declined, _ = add_orders(shop, 1)
+    shop.payments.charge.side_effect = [shop.payments.Declined, OSError, "ch_1"]
+    shop.tasks.bill_orders.dispatch()
+    assert run_words(through=600) == ["to be retried", "succeeded"]
+    assert str(declined.payment_key) not in str(shop.payments.charge.mock_calls[1:])
+    shop.payments.send_invoice.assert_called_once_with(declined.pk)
+
+
 def test_billing_does_not_retry_a_cancelled_order(shop):
     shop.payments.charge.side_effect = OSError
     shop.tasks.bill_orders.dispatch()
