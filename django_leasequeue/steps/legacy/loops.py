@@ -111,7 +111,9 @@ class LoopGuesses:
     def report_lost(self) -> WaitGenerator:
         """Fail the job if the task would pass its `if failed: raise` despite lost failures."""
         steps, fatal = self._loop.steps, self.variables.fatal
-        if not (self._lost and fatal) or any(map(self._counts.get, fatal)):
+        # A deploy may have added `retry_failed=True` since the failures were lost.
+        needs_failures = fatal or self._loop.retry_failed
+        if not (self._lost and needs_failures) or any(map(self._counts.get, fatal)):
             return
         for outer in steps.scopes.get_items():
             if fatal & outer.loop.guesses.variables.fatal:

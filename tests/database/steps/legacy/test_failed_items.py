@@ -362,6 +362,19 @@ def test_failure_that_cannot_be_replayed_stops_the_job_after_the_loop(loop):
     assert set(Counter(service.calls).values()) == {1}
 
 
+@pytest.mark.filterwarnings("ignore:.*lacks the failures")
+def test_lost_failure_stops_the_job_although_a_deploy_adds_retry_failed():
+    def task(context):
+        if context.fence[1] == 1:
+            use_chunks(context, Service(a=[OSError()]))
+        for _ in context.each("names", NAMES[:4], chunk_size=2, retry_failed=True):
+            pass
+
+    failure = pytest.raises(JobFailed, match=r"can't retry.* index 0\.")
+    with failure, simulate_shutdown(after="names"):
+        finish(task)
+
+
 def test_lost_failure_of_an_inner_loop_lets_the_outer_loop_finish():
     service = Service()
 
