@@ -15,7 +15,7 @@ def check(source, fault):
     """Fail the test unless the job does the work of a straight run. Return the job's report."""
     actual = run_in_queue(source, fault)
     if difference := compare(source, fault, run_straight(source), actual):
-        source, difference = shrink(source, fault, difference)
+        source, difference = shrink(source, fault, difference, _try_candidate)
         pytest.fail("\n\n".join([source, repr(fault), *difference]), pytrace=False)
     return actual
 
@@ -41,7 +41,7 @@ def compare(source, fault, expected, actual):
             return "The job wasn't refused for good, although it shares a name.", ending
         done = _in_order(actual.shop.log, fault)
         allowed = _in_order(expected.shop.log[: expected.shared_at], fault)
-        return _diff("The work before the refusal", allowed[: len(done)], done)
+        return diff("The work before the refusal", allowed[: len(done)], done)
     if job.status != "succeeded":
         return f"The job ended with {error.get('exception_class')}.", ending
     views = {"The work": _in_any_order}
@@ -49,9 +49,9 @@ def compare(source, fault, expected, actual):
         views["The order or time of the work"] = _in_order
     for subject, view in views.items():
         logs = view(expected.shop.log, fault), view(actual.shop.log, fault)
-        if difference := _diff(subject, *logs):
+        if difference := diff(subject, *logs):
             return difference
-    return _diff("The committed work", expected.committed, actual.committed) or _diff(
+    return diff("The committed work", expected.committed, actual.committed) or diff(
         "The result", [expected.result], [actual.result]
     )
 
@@ -71,7 +71,7 @@ def _in_order(log, fault):
     return log
 
 
-def _diff(subject, expected, actual):
+def diff(subject, expected, actual):
     if expected == actual:
         return None
     lines = ndiff(list(map(repr, expected)), list(map(repr, actual)))
@@ -79,7 +79,7 @@ def _diff(subject, expected, actual):
     return f"{subject} differs (- straight, + queue).", details
 
 
-def shrink(source, fault, difference):
+def shrink(source, fault, difference, try_candidate):
     """Remove statements for as long as the summary of the difference stays the same."""
     index, has_shrunk, candidates = 0, False, list(_simplify(source))
     for _ in range(MAX_SHRINK_TRIALS):
@@ -87,7 +87,7 @@ def shrink(source, fault, difference):
             if not (has_shrunk and candidates):
                 break
             index, has_shrunk = 0, False
-        found = _try_candidate(candidates[index], fault)
+        found = try_candidate(candidates[index], fault)
         if found and found[0] == difference[0]:
             source, difference, has_shrunk = candidates[index], found, True
             candidates = list(_simplify(source))
@@ -126,6 +126,9 @@ def _get_replacements(statement):
     # Without these, a program could swallow an outage or pass a variable to later items.
     is_reset = isinstance(getattr(statement, "value", None), ast.Constant)
     if is_reset or isinstance(statement, ast.Pass | ast.Raise | ast.Break):
+        return []
+    # Without its fallback, a caught error would no longer follow the rules for retries.
+    if isinstance(statement, ast.Expr) and "settle" in ast.unparse(statement):
         return []
     bodies = [getattr(statement, field, None) for field in ("body", "orelse")]
     return [[], *filter(None, bodies)]

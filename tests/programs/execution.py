@@ -198,7 +198,7 @@ def keys(item):
 
 
 @contextmanager
-def load(source, shop):
+def load(source, shop, filename="/generated/tests/tasks.py"):
     """Yield the namespace of a program. Its rows and tasks are removed afterwards."""
     helpers = [
         asyncio.gather,
@@ -213,7 +213,7 @@ def load(source, shop):
     namespace |= {"__name__": "tests.tasks", "DAY": DAY, "shop": shop}
     entry = ASYNC_TASK if source.startswith("async") else SYNC_TASK
     module = "\n".join([source, entry, "def mail(label): pass"])
-    exec(compile(module, "/generated/tests/tasks.py", "exec"), namespace)
+    exec(compile(module, filename, "exec"), namespace)
     # Load the project's tasks first, so that they stay registered.
     registry.get_task_names()
     # Steps would be refused inside atomic().
@@ -257,7 +257,7 @@ def run_in_queue(source, fault):
             worker.run(worker.claim(job.pk))
             *_, word, job = worker.runs[-1]
             if word == "snoozed":
-                _wait_until_due(job, shop, clock)
+                wait_until_due(job, shop, clock)
             elif word in ("given back", "crashed"):
                 continue
             elif (
@@ -274,7 +274,7 @@ def run_in_queue(source, fault):
         return Report(shop, read_committed(), job.result, job)
 
 
-def _wait_until_due(job, shop, clock):
+def wait_until_due(job, shop, clock):
     """Send the outstanding signals, and move the clock unless one of them wakes the job."""
     shop.failed_calls.note_pause()
     while shop.answers:

@@ -4,19 +4,15 @@ Each seed generates one program. Set LEASEQUEUE_TEST_SEEDS to a range, such as "
 to run others. A failure prints the shrunk program, which belongs in test_examples.py.
 """
 
-import os
 from random import Random
 
 import pytest
 
 from tests.programs.comparison import check, list_single_faults
 from tests.programs.execution import FAULT_KINDS, Fault
-from tests.programs.generator import generate
+from tests.programs.generator import generate, get_seeds
 
-FIRST_SEED, LAST_SEED = map(
-    int, os.environ.get("LEASEQUEUE_TEST_SEEDS", "1-7").split("-")
-)
-SEEDS = range(FIRST_SEED, LAST_SEED + 1)
+SEEDS = get_seeds(default="1-7")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
