@@ -44,7 +44,7 @@ def is_at_break(frame: FrameType) -> bool:
 
 def get_empty_variables(frame: FrameType) -> set[str]:
     """Return the names of the frame's variables that are zero or empty."""
-    variables = _get_variables(frame, (int, float, Decimal, *COLLECTION_TYPES))
+    variables = get_variables(frame, (int, float, Decimal, *COLLECTION_TYPES))
     return {name for name, value in variables.items() if not value}
 
 
@@ -52,11 +52,12 @@ def get_collection_sizes(frame: FrameType) -> dict[int, int]:
     """Return the length of each of the frame's lists, dictionaries and sets, by its id()."""
     return {
         id(value): len(value)
-        for value in _get_variables(frame, COLLECTION_TYPES).values()
+        for value in get_variables(frame, COLLECTION_TYPES).values()
     }
 
 
-def _get_variables(frame: FrameType, types: tuple[type, ...]) -> dict[str, Any]:
+def get_variables(frame: FrameType, types: tuple[type, ...]) -> dict[str, Any]:
+    """Return the frame's own variables that have one of these types."""
     return {
         name: value
         for name, value in frame.f_locals.items()

@@ -141,7 +141,9 @@ class LoopGuesses:
     def _note_totals(self, frame: FrameType, item: Item | None) -> None:
         """Note the variables that the item has changed, and that a later run won't refill."""
         filled = self._empty_variables - frames.get_empty_variables(frame)
-        sizes = {name: _count(frame.f_locals.get(name)) for name in filled}
+        # The truth value of another object, such as a queryset, may query or raise.
+        countable = frames.get_variables(frame, (int, *frames.COLLECTION_TYPES))
+        sizes = {name: _count(countable.get(name)) for name in filled}
         if item and item.errors_to_replay:
             self._refilled = sizes
         elif totals := {name for name, _ in sizes.items() - self._refilled.items()}:

@@ -3,6 +3,7 @@
 from collections import Counter
 from contextlib import nullcontext, suppress
 from functools import partial
+from itertools import islice
 
 import pytest
 
@@ -546,3 +547,26 @@ def test_other_totals_repeat_no_item():
     with simulate_shutdown(after="d"):
         finish(task)
     assert visits == Counter(NAMES)
+
+
+def test_watching_variables_evaluates_no_queryset():
+    async def task(context):
+        rows = []
+        async for name in context.aeach("names", NAMES):
+            rows = Effect.objects.filter(name=name)
+        return await rows.acount()
+
+    assert finish(task) == 0
+
+
+def test_failures_of_a_later_loop_do_not_continue_a_slice():
+    service = Service(x=[OSError()])
+
+    def task(context):
+        for name in islice(context.each("first", NAMES, retry_failed=True), 2):
+            context.step(name, service, name)
+        for name in context.each("second", ["x"], retry_failed=True):
+            context.step(name, service, name)
+
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == "abxx"

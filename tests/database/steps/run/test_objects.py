@@ -1,5 +1,6 @@
 """Tests for the parts of an HTTP request that a recorded error keeps."""
 
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -104,9 +105,12 @@ def test_last_step_is_called_again_for_its_full_url(
 def test_several_errors_that_cannot_be_rebuilt_do_not_repeat_forever(uses_each):
     names = [*"abc"]
     service = Service(**{n: [make_error_like_httpx() for _ in range(9)] for n in names})
+    service.errors["S"] = [OSError()]
 
     def download(context):
         headers = []
+        with suppress(OSError):
+            context.step("settled", service, "S")
         for name in (
             context.each("pages", names, retry_failed=True) if uses_each else names
         ):
@@ -118,7 +122,7 @@ def test_several_errors_that_cannot_be_rebuilt_do_not_repeat_forever(uses_each):
         return headers
 
     assert finish(download) == [HEADERS] * 3
-    assert "".join(service.calls) == "abcaabc"
+    assert "".join(service.calls) == "Sabcaabc"
 
 
 def test_step_is_called_again_for_an_attribute_of_a_url_object():
