@@ -185,8 +185,7 @@ class RetryGenerator(Generator):
             body += self.look_up(inner) + self.block(inner, self.pick(0, 1))
         elif self.chance(0.5):
             body += self.write_step(inner)
-        # An outer loop with False would settle the errors of the item that was left.
-        if False not in scope.choices and self.chance(0.35):
+        if self.chance(0.35):
             body = self.add_break(inner, body)
         return [f"{header}:", *indent(body)]
 

@@ -32,10 +32,11 @@ class Failure:
 
     @property
     def retry_failed(self):
-        for item in self.items:
-            if item.is_finished and item.retry_failed is not None:
-                return item.retry_failed
-        return any(item.retry_failed for item in self.items)
+        # False counts only once its item is finished.
+        choices = [
+            i.retry_failed for i in self.items if i.retry_failed or i.is_finished
+        ]
+        return next((choice for choice in choices if choice is not None), False)
 
 
 class AsyncItems:
