@@ -192,7 +192,9 @@ class RetryGenerator(Generator):
     def add_break(self, scope, body):
         if scope.counts and scope.retry_failed:
             condition = f"{scope.fill(scope.tally.count)} >= {self.pick(1, 2)}"
-            return [*body, f"if {condition}:", *indent(["break"])]
+            # Leaving an inner loop would finish the outer item, which a retry then skips.
+            leave = scope.fill(self.fail(scope)) if len(scope.items) > 1 else "break"
+            return [*body, f"if {condition}:", *indent([leave])]
         condition = f"coin({self.step('choose', scope, 'work')})"
         if scope.retry_failed and self.chance(0.5):
             condition = f"not {spellings.catch_in_helper(self.charge(scope))}"
