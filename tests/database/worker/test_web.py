@@ -338,6 +338,10 @@ def test_failed_thread_releases_the_jobs_instead_of_exiting(
 
 @pytest.mark.slow
 def test_stall_releases_the_jobs(settings):
+    def get_thread_names():
+        return {thread.name for thread in threading.enumerate()}
+
+    old_names = get_thread_names()
     settings.LEASEQUEUE = {"SHUTDOWN_TIMEOUT": 0}
     tasks.add.dispatch(1, 2)
     with paused(Claimer, "claim", after=True):
@@ -345,6 +349,9 @@ def test_stall_releases_the_jobs(settings):
             assert call_view() == {"status": "error"}
         assert Worker.objects.stalled().exists()
         assert call_view() == {"status": "drained", "succeeded": 1}
+    # The stalled loop restarts the watchdog when it continues, and the next call stops it.
+    eventually(lambda: get_thread_names() <= {*old_names, "leasequeue-watchdog"})
+    assert call_view() == {"status": "drained"}
 
 
 @pytest.mark.parametrize(
