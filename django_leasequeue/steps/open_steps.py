@@ -139,18 +139,19 @@ def replace_records(
     kind: StepKind,
     columns_by_name: dict[str, dict[str, Any] | None],
 ) -> bool | None:
-    """Store errors or pages of items. A record whose columns are None is deleted."""
+    """Insert or update errors or pages of items. A record whose columns are None is deleted."""
 
     def replace(now: datetime) -> bool:
         existing = get_step_queryset(rows).filter(
             job_id=job.id, round=job.round, name__in=list(columns_by_name)
         )
-        if ids := list(existing.values_list("pk", flat=True)):
-            raw_delete(_filter_claimed_steps(rows, job, ids))
+        ids = dict(existing.values_list("name", "pk"))
+        if deleted := [pk for name, pk in ids.items() if columns_by_name[name] is None]:
+            raw_delete(_filter_claimed_steps(rows, job, deleted))
         for name, columns in columns_by_name.items():
             if columns is not None:
                 values = {"kind": kind.value, "name": name, "ended_at": now, **columns}
-                _write_step(rows, job, None, StepState(now, now), values)
+                _write_step(rows, job, ids.get(name), StepState(now, now), values)
         return True
 
     return _with_locked_job(rows, job, replace)

@@ -13,9 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from django_leasequeue.states import StepKind
-from django_leasequeue.steps.run.places import get_item_numbers
-
 if TYPE_CHECKING:
     from django_leasequeue.steps.run.errors import CaughtError
     from django_leasequeue.steps.run.runner import StepRunner
@@ -32,7 +29,7 @@ def find_errors_to_retry(
         elif caught.has_fallback:
             is_retried = False
         elif caught.retry_failed and not has_outside_step_failed:
-            is_retried = not _may_have_unreached_fallback(steps, caught)
+            is_retried = True
         else:
             # No work depends on an error that the task hasn't moved past.
             is_retried = not _has_moved_past(steps, caught)
@@ -46,21 +43,4 @@ def _has_moved_past(steps: StepRunner, caught: CaughtError) -> bool:
         or caught.is_followed
         or caught.done_items
         or steps.errors.pauses > caught.pauses
-    )
-
-
-def _may_have_unreached_fallback(steps: StepRunner, caught: CaughtError) -> bool:
-    """Return whether the run failed before a step that followed the error in an earlier run."""
-    error = caught.record
-    if error is None or caught.done_items:
-        return False
-    numbers = get_item_numbers(error.place).items()
-    return any(
-        record.pk > error.pk
-        and record.kind in (None, StepKind.ERROR, StepKind.LOOP)
-        # An `except` block is at the error's place, or encloses that place.
-        and record.place.keys() <= error.place.keys()
-        and get_item_numbers(record.place).items() <= numbers
-        and not steps.has_reached(record.name)
-        for record in steps.journal.records.values()
     )

@@ -244,10 +244,6 @@ class StepRunner:
             self._used_names.discard(name)
             raise
 
-    def has_reached(self, name: str) -> bool:
-        """Return whether the run has got to the step, loop or error with this stored name."""
-        return name in self._used_names or bool(self.errors.get([name]))
-
     def release_names(self, names: list[str]) -> None:
         """Let the task repeat code that has failed. The code finds its records, as in a retry."""
         with self._lock:

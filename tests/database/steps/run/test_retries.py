@@ -10,6 +10,7 @@ from django.db import connection, transaction
 
 from django_leasequeue import Snooze
 from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.models import Step
 from django_leasequeue.steps.reports import count_failed_steps
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
 from tests.models import Effect
@@ -244,6 +245,37 @@ def test_failure_during_a_replay_keeps_an_error_that_has_a_fallback(in_parallel)
 
     assert finish(task, max_attempts=2) == 2
     assert service.calls == ["a", "I"]
+
+
+@pytest.mark.parametrize("fallback", ["at once", "after a step", "after a sleep"])
+def test_error_stays_settled_if_later_runs_skip_its_fallback(fallback):
+    service = Service(a=[KeyError()], b=[OSError(), OSError()])
+
+    def charge(context, name):
+        try:
+            return fails(context, service, name)
+        except KeyError as error:
+            declined = error
+        # Each of these stores the error before it has a fallback.
+        if fallback == "after a step":
+            context.step("audit", int)
+        if fallback == "after a sleep":
+            context.sleep("grace", 1)
+        raise declined
+
+    def task(context):
+        failed = False
+        for name in each(context, [*"ab"]):
+            try:
+                failed |= charge(context, name)
+            except KeyError:
+                if "I" not in service.calls:
+                    context.step("invoice", service, "I")
+        check(failed)
+
+    finish(task, max_attempts=3)
+    assert "".join(service.calls) == "aIbbb"
+    assert Step.objects.get(kind="error").result == "KeyError"
 
 
 @pytest.mark.parametrize("is_inside", [False, True])
