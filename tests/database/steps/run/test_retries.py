@@ -82,6 +82,13 @@ def raise_the_last_error(context, service):
         raise last
 
 
+def snooze_from_the_last_error(context, service):
+    try:
+        raise_the_last_error(context, service)
+    except OSError as error:
+        raise Snooze(60) from error
+
+
 def mail_and_raise_a_group(context, service):
     errors = []
     for name in each(context):
@@ -112,6 +119,7 @@ def sleep_and_snooze(context, service):
         collect_from_chunks,
         use_a_second_loop,
         raise_the_last_error,
+        snooze_from_the_last_error,
         mail_and_raise_a_group,
         sleep_and_snooze,
     ],
@@ -276,6 +284,26 @@ def test_error_stays_settled_if_later_runs_skip_its_fallback(fallback):
     finish(task, max_attempts=3)
     assert "".join(service.calls) == "aIbbb"
     assert Step.objects.get(kind="error").result == "KeyError"
+
+
+@pytest.mark.parametrize(
+    ("names_error", "calls"), [(True, "abccdeeab"), (False, "abcabcdee")]
+)
+def test_snooze_from_an_error_of_the_current_item_retries_no_other(names_error, calls):
+    """Otherwise the failed items could use up a service's rate limit in every run."""
+    service = Service(a=[OSError()], b=[OSError()], c=[KeyError()], e=[KeyError()])
+
+    def task(context):
+        failed = False
+        for name in each(context):
+            try:
+                failed |= fails(context, service, name)
+            except KeyError as error:
+                raise Snooze(60) from (error if names_error else None)
+        check(failed)
+
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == calls
 
 
 @pytest.mark.parametrize("is_inside", [False, True])
