@@ -383,7 +383,7 @@ class StepRunner:
         await run_generator_async(self._running.wait_for_other_threads(deadline))
         await run_generator_async(self._try_to_save())
 
-    def save_last_errors(self) -> WaitGenerator:
+    def save_errors_after_success(self) -> WaitGenerator:
         """Store the errors that a successful task has caught last, so that they are counted."""
         # No later run needs these records, so a failure must not change the outcome.
         with contextlib.suppress(Exception):

@@ -197,7 +197,7 @@ def _call_sync_task(run: RunLifecycle) -> Outcome:
     finally:
         run.after_task()
     if type(outcome) is Succeeded and (steps := context.get_step_runner()):
-        run_generator_blocking(steps.save_last_errors())
+        run_generator_blocking(steps.save_errors_after_success())
     return outcome
 
 
@@ -231,7 +231,7 @@ async def _await_async_task(
         finally:
             run.after_task()
         if type(outcome) is Succeeded and (steps := context.get_step_runner()):
-            await run_generator_async(steps.save_last_errors())
+            await run_generator_async(steps.save_errors_after_success())
         return outcome
 
 
