@@ -7,6 +7,8 @@
 4. In a loop with `retry_failed=True`, a retry calls the other failed steps again, unless a
    step outside such loops has failed the attempt, or the task snoozes for the error of an
    unfinished item. With False, finishing the item settles them.
+
+For an error that no `retry_failed` covers, the package `legacy` may add a retry.
 """
 
 from __future__ import annotations
