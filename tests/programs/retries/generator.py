@@ -95,7 +95,9 @@ class RetryGenerator(Generator):
     def write_raise(self, scope):
         handler = self.pick([], self.settle(scope))
         way = "except" if handler else self.spell(CATCHES)
-        handler.append(self.spell(RAISES_FROM).format("error"))
+        # A snooze for one item retries less than a failure does, so it is no mere spelling.
+        endings = ["raise Snooze(1) from {}"] if self.chance(0.4) else RAISES_FROM
+        handler.append(self.spell(endings).format("error"))
         return spellings.catch(way, self.charge(scope), handler)
 
     def write_finally(self, scope):
@@ -156,7 +158,9 @@ class RetryGenerator(Generator):
         if scope.raises_all:
             return group
         last = self.spell(RAISES_FROM).format(f"{errors}[-1]")
-        return self.spell([*RAISES, group, last] if errors else RAISES)
+        # A step that raises Snooze would snooze for its own item.
+        raises = [r for r in RAISES if not (scope.is_in_step and "Snooze" in r)]
+        return self.spell([*raises, group, last] if errors else raises)
 
     def open_loop(self, scope, choice):
         """Return the `for` clause of a loop, and the scope of its body."""

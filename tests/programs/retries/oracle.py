@@ -12,6 +12,7 @@ from inspect import iscoroutinefunction
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
+from django_leasequeue import Snooze
 from tests.programs.straight import StraightContext
 
 
@@ -37,6 +38,11 @@ class Failure:
             i.retry_failed for i in self.items if i.retry_failed or i.is_finished
         ]
         return next((choice for choice in choices if choice is not None), False)
+
+    def retries_items(self, raised):
+        """Return whether raising this error, or raising from it, retries all failed items."""
+        is_unfinished = not any(item.is_finished for item in self.items)
+        return self.retry_failed and not (is_unfinished and isinstance(raised, Snooze))
 
 
 class AsyncItems:
@@ -73,7 +79,7 @@ class OracleContext(StraightContext):
             yield
         except Exception as error:
             causes = self._find_causes(error)
-            retries_items = not causes or any(cause.retry_failed for cause in causes)
+            retries_items = not causes or any(c.retries_items(error) for c in causes)
             for failure in self.failures:
                 is_open = failure.retry_failed and not failure.has_fallback
                 if failure in causes or (is_open and retries_items):

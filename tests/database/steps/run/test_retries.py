@@ -306,6 +306,16 @@ def test_snooze_from_an_error_of_the_current_item_retries_no_other(names_error, 
     assert "".join(service.calls) == calls
 
 
+def test_step_that_snoozes_retries_no_other_item():
+    service = Service(a=[OSError()], b=[Snooze(60)])
+
+    def task(context):
+        collect(context, service)
+
+    finish(task, max_attempts=2)
+    assert "".join(service.calls) == "abbcdea"
+
+
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_failed_step_reopens_the_items_only_if_it_is_inside_the_loop(is_inside):
     service = Service(a=[OSError()], R=[KeyError()])
