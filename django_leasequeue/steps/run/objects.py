@@ -343,6 +343,10 @@ def raise_attribute_error(name: str) -> NoReturn:
 class Placeholder:
     """Stands for an object that wasn't stored, and calls `on_missing` when it is used."""
 
+    # Only some descriptions have these parts. See _get_url_attributes().
+    _str: str
+    _short_url: "str | Placeholder"
+
     def __init__(self, description: Description, on_missing: OnMissing) -> None:
         _, self._name, parts = self._description = description
         self._on_missing = on_missing
