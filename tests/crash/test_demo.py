@@ -195,6 +195,23 @@ with exit_on_signals():
     assert result.returncode == 128 + signal_number, result.stdout
 
 
+@pytest.mark.slow
+def test_demo_ends_if_a_signal_has_interrupted_a_poll(shop_environment, tmp_path):
+    """An exception from a signal handler can leave the lock of Popen.poll() held."""
+    script = f"""
+import sys
+sys.path.insert(0, "example_project")
+from shop.demo.processes import worker
+with worker("--help", log={str(tmp_path / "log")!r}) as running:
+    running._process._waitpid_lock.acquire()
+    sys.exit(130)
+"""
+    result = run(
+        shop_environment | {"DJANGO_SETTINGS_MODULE": "config.settings"}, "-c", script
+    )
+    assert result.returncode == 130, result.stdout
+
+
 def read_terminal(descriptor):
     try:
         return os.read(descriptor, 65536)

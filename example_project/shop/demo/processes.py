@@ -51,7 +51,9 @@ def worker(*options, log):
         # Kill any remaining children. The process group contains only this worker.
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+        # Ctrl-C can leave a lock of Popen.poll() held, and wait() would then never return.
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(5)
 
 
 class Worker:
