@@ -45,15 +45,11 @@ class LockRetryMigration(Migration):
             editor.deferred_sql = list(deferred_before)
             new_state = method(state.clone(), editor)
             # The editor would run these statements on exit, with no limit on their waits.
-            self._run_deferred_sql(editor)
+            while editor.deferred_sql:
+                editor.execute(editor.deferred_sql.pop(0), None)
             return new_state
 
         return MigrationLockWaiter(editor.connection, backwards).run(migrate)
-
-    @staticmethod
-    def _run_deferred_sql(editor: Any) -> None:
-        while editor.deferred_sql:
-            editor.execute(editor.deferred_sql.pop(0), None)
 
 
 class _JobTableOperation(Operation):

@@ -11,13 +11,17 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from django.db import connection
+from django.core.management import call_command
+from django.db import connection, connections
+from django.db.migrations.recorder import MigrationRecorder
 
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.task_history import WEEK, read_task_history
 from django_leasequeue.states import Status
 from tests.released.history import export
 from tests.released.releases import RELEASES
+from tests.support.databases.catalog import read_catalog
+from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
@@ -190,6 +194,44 @@ def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     expected = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
     assert Counter(word for word, _ in runs) == Counter({*expected, "ended", "grouped"})
     assert {version for _, version in runs} == {"old", "new"}, outputs
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
+class TestSquashedMigration:
+    """On a new database, 0.2.0 applied one squashed migration instead of 0001 to 0042."""
+
+    @pytest.fixture
+    def database(self):
+        # An unusual default reveals a column that lacks its own character set.
+        charset = "latin1" if connection.vendor == "mysql" else None
+        with scratch_database("other", charset=charset, migrated=False):
+            yield connections["other"].settings_dict["NAME"]
+
+    def migrate(self, *target):
+        """Return the recorded migrations, the schema and the row counts after migrating."""
+        call_command("migrate", "leasequeue", *target, database="other", verbosity=0)
+        records = MigrationRecorder(connections["other"]).migration_qs
+        catalog = {
+            key: len(value) if key[1] == "rows" else value
+            for key, value in read_catalog(connections["other"]).items()
+        }
+        assert target == ("zero",) or catalog["leasequeue_job", "rows"] == 4
+        return sorted(records.values_list("app", "name")), catalog
+
+    def test_database_migrates_like_one_from_the_numbered_migrations(self, start, run):
+        targets = [["0042"], [], ["0038"], ["0021"], [], ["0001"], ["zero"]]
+        histories = []
+        # The second round starts from what the first has left of the database.
+        for version in ("old", "new"):
+            output = wait_for_success(start(version, "migrate", "leasequeue", "0042"))
+            assert ("initial_squashed_0042" in output) is (version == "old")
+            run("old", "tasks.fill(path)")
+            histories.append([self.migrate(*target) for target in targets])
+        for target, squashed, numbered in zip(targets, *histories, strict=True):
+            assert squashed == numbered, target
+        assert histories[0][-1] == ([], {})
 
 
 POPULATE_WORKFLOWS_SCRIPT = """

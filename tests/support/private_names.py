@@ -160,9 +160,6 @@ NAMES_BY_TEST = {
         **at("private_api/", "MigrationGraph"),
         **at(ANYWHERE, "leaf_nodes"),
     },
-    "test_squashed_migration_is_only_a_shortcut": at(
-        "private_api/squashed_migration.py", "_migrate_all_forwards"
-    ),
     # The rest of Django, and asgiref
     "test_has_receivers_follows_connect_and_disconnect": at(
         FRAMEWORK, "receivers has_listeners"

@@ -14,6 +14,7 @@ from django_leasequeue.db import DatabaseNow, PartialIndex, PartialUnique
 from django_leasequeue.models import Job
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import FINAL, Status
+from tests.support.databases.catalog import read_catalog
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import (
     DEADLINE,
@@ -56,8 +57,7 @@ def run_django_command(*arguments, **environment):
 
 @changes_tables
 @pytest.mark.parametrize("home", ["default", "other"])
-@pytest.mark.parametrize("first", ["0001", "0042"], ids=["numbered", "squashed"])
-def test_migrations_respect_database_router(settings, home, first):
+def test_migrations_respect_database_router(settings, home):
     """No table, index or trigger is created on a database that the router excludes."""
 
     class Router:
@@ -65,9 +65,7 @@ def test_migrations_respect_database_router(settings, home, first):
             return db == home if app_label == APP else None
 
     settings.DATABASE_ROUTERS = [Router()]
-    with scratch_database("other", migrated=False):
-        migrate("other", first)
-        migrate("other", migration_names()[-1])
+    with scratch_database("other"):
         created_tables = set(connections["other"].introspection.table_names())
         assert "django_migrations" in created_tables
         tables = {
@@ -315,6 +313,30 @@ def test_each_migration_preserves_rows():
         assert [
             held.id for held in rows.claim(QueueSelection(), 9, uuid.uuid4(), "w").jobs
         ] == [job.pk]
+
+
+@pytest.mark.slow
+@changes_tables
+@pytest.mark.parametrize(
+    "statement", ["leasequeue_claim", "leasequeue_waitingline", "0020_dependency"]
+)
+def test_interrupted_first_migrate_can_be_repeated(statement):
+    def interrupt(execute, sql, params, *args):
+        if statement in f"{sql} {params}":
+            raise KeyboardInterrupt
+        return execute(sql, params, *args)
+
+    latest = migration_names()[-1]
+    with scratch_database() as using:
+        expected = read_catalog(connections[using])
+    with scratch_database(migrated=False) as using:
+        with (
+            connections[using].execute_wrapper(interrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            migrate(using, latest)
+        migrate(using, latest)
+        assert read_catalog(connections[using]) == expected
 
 
 @pytest.mark.slow

@@ -106,7 +106,6 @@ SQL_TESTS = _test_paths(
     "jobs/why/why",
     "migrations/migrations",
     "migrations/project_migrations",
-    "migrations/squashed",
     "models/models",
     "monitoring/monitoring",
     "monitoring/runs/task_history",
