@@ -2,12 +2,15 @@
 
 import sys
 from types import ModuleType
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connections, migrations, models
+from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
+from django.db.models.signals import pre_migrate
 
 from django_leasequeue import chain
 from django_leasequeue.db import transactions
@@ -19,8 +22,8 @@ EXPORT = ("accounts", "0001_export")
 FUTURE = ("leasequeue", "9999_future")
 
 
-def migrate(*args):
-    call_command("migrate", *args, database="other", verbosity=0)
+def migrate(*args, database="other"):
+    call_command("migrate", *args, database=database, verbosity=0)
 
 
 def applied():
@@ -104,6 +107,124 @@ def test_later_release_applies_after_a_data_migration(project):
     assert applied() == {EXPORT}
     migrate()
     assert applied() == {EXPORT, FUTURE}
+
+
+class TestOrder:
+    """Django's order is changed only while a `migrate` needs it."""
+
+    @pytest.fixture(autouse=True)
+    def steps(self, project, latest, monkeypatch):
+        """Return the keys of the two migrations, in the order in which they are applied."""
+        # Don't let a failed test leave a replacement behind.
+        monkeypatch.setattr(MigrationGraph, "leaf_nodes", MigrationGraph.leaf_nodes)
+        steps = []
+
+        def record(key):
+            return migrations.RunPython(
+                lambda *_: steps.append(key), migrations.RunPython.noop
+            )
+
+        project[FUTURE] = (latest, [record(FUTURE)])
+        project[EXPORT] = (("leasequeue", "0001_initial"), [record(EXPORT)])
+        return steps
+
+    @staticmethod
+    def is_unchanged():
+        return MigrationGraph.leaf_nodes.__module__ == MigrationGraph.__module__
+
+    @staticmethod
+    def patch_like_another_library(*args):
+        inner = MigrationGraph.leaf_nodes
+        MigrationGraph.leaf_nodes = mock.create_autospec(inner, side_effect=inner)
+        return MigrationGraph.leaf_nodes
+
+    @pytest.mark.parametrize("options", [[], ["--fake"], ["--plan"]])
+    def test_order_is_restored(self, options):
+        migrate(*options)
+        assert self.is_unchanged()
+
+    def test_order_is_left_alone_if_it_does_not_matter(self, project):
+        seen = []
+        look = migrations.RunPython(lambda *_: seen.append(self.is_unchanged()))
+        project[FUTURE][1].append(look)
+        project[EXPORT][1].append(look)
+        migrate("leasequeue")
+        migrate()
+        assert seen == [True, True]
+
+    def test_reversed_migration_gets_the_same_models(self, project):
+        seen = []
+
+        def look(apps, schema_editor):
+            seen.append({*apps.all_models["leasequeue"]})
+
+        project[EXPORT][1].append(migrations.RunPython(look, look))
+        migrate()
+        migrate("accounts", "zero")
+        forwards, backwards = seen
+        assert "schedule" in forwards
+        assert backwards == forwards
+        assert self.is_unchanged()
+
+    def test_earlier_patch_of_another_library_is_used_and_kept(self, project, steps):
+        patch = self.patch_like_another_library()
+        call = migrations.RunPython(
+            lambda *_: (patch.reset_mock(), MigrationGraph().leaf_nodes("probe"))
+        )
+        project[EXPORT][1].append(call)
+        migrate()
+        patch.assert_any_call(mock.ANY, "probe")
+        assert steps == [FUTURE, EXPORT]
+        assert MigrationGraph.leaf_nodes is patch
+
+    def test_later_patch_of_another_library_is_kept(self, project):
+        patches = []
+        patch = migrations.RunPython(
+            lambda *_: patches.append(self.patch_like_another_library())
+        )
+        project[EXPORT][1].append(patch)
+        migrate()
+        assert patches == [MigrationGraph.leaf_nodes]
+
+    def test_flush_keeps_the_patch_of_another_library(self):
+        migrate()
+        patch = self.patch_like_another_library()
+        call_command("flush", database="other", interactive=False)
+        assert MigrationGraph.leaf_nodes is patch
+
+    def test_order_is_restored_after_failures(self, project, steps):
+        project[FUTURE][1].insert(0, migrations.RunPython(lambda *_: 1 / 0))
+        for _ in range(2):
+            with pytest.raises(ZeroDivisionError):
+                migrate()
+        del project[FUTURE][1][0]
+        migrate()
+        assert steps == [FUTURE, EXPORT]
+        assert self.is_unchanged()
+
+    def test_order_survives_a_nested_migrate(self, steps, latest):
+        def migrate_default(using, **kwargs):
+            if using == "other":
+                migrate(*latest, database="default")
+
+        pre_migrate.connect(migrate_default)
+        try:
+            migrate()
+        finally:
+            pre_migrate.disconnect(migrate_default)
+        assert steps == [FUTURE, EXPORT]
+        assert self.is_unchanged()
+
+    def test_run_before_takes_precedence(self, steps, monkeypatch):
+        load_disk = MigrationLoader.load_disk
+
+        def load_with_run_before(loader):
+            load_disk(loader)
+            loader.disk_migrations[EXPORT].run_before = [FUTURE]
+
+        monkeypatch.setattr(MigrationLoader, "load_disk", load_with_run_before)
+        migrate()
+        assert steps == [EXPORT, FUTURE]
 
 
 def test_downgrade_keeps_the_rows_of_other_apps(project, latest):
