@@ -84,7 +84,8 @@ def check_overridden_commands(**kwargs: Any) -> list[CheckMessage]:
             f"Put {app.name!r} above {app_by_command[name]!r} in INSTALLED_APPS.",
         )
         for name in find_commands(f"{app.path}/management")
-        if app_by_command.get(name, app.name) != app.name
+        # The queue doesn't need its `shell`, which only changes the order of imports.
+        if name != "shell" and app_by_command.get(name, app.name) != app.name
     ]
 
 

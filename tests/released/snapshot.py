@@ -103,6 +103,7 @@ def taken():
         "commands": {
             module.name: _options(_parser(module.name))
             for module in pkgutil.iter_modules(commands.__path__)
+            if module.name != "shell"  # Its options are Django's.
         },
         "urls": sorted(
             str(name)

@@ -192,20 +192,51 @@ def test_worker_imports_the_on_demand_code_at_its_start(run, module):
 OWN_SHELL = """
 from django.core.management.commands import shell
 class Command(shell.Command):
+    help = "The shop's shell."
     def get_auto_imports(self):
-        return [*super().get_auto_imports(), "shop.tasks.send"]
+        return [*super().get_auto_imports(), "shop.tasks.send", "django_leasequeue.Group"]
 """
-
-
-@pytest.mark.parametrize(
-    ("files", "names"),
-    [
-        ({}, "Job"),
-        ({"settings.py": f"{SETTINGS}INSTALLED_APPS.reverse()"}, "Job"),
-        ({"shop/management/commands/shell.py": OWN_SHELL}, "Job, send"),
-    ],
-    ids=["app-first", "app-last", "own-command"],
+OWN_CONFIG = """
+from django_leasequeue import apps
+class Config(apps.LeaseQueueConfig): ...
+"""
+SHELL_PATH = "shop/management/commands/shell.py"
+APP_LAST = {"settings.py": f"{SETTINGS}INSTALLED_APPS.reverse()"}
+SUBCLASSED = {
+    "settings.py": f"{SETTINGS}INSTALLED_APPS[0] = 'config.Config'",
+    "config.py": OWN_CONFIG,
+}
+any_installation = pytest.mark.parametrize(
+    "files", [{}, APP_LAST, SUBCLASSED], ids=["app-first", "app-last", "subclassed"]
 )
-def test_shell_prefers_the_models_of_the_project(run, files, names):
-    command = f"assert Step.__module__ == 'shop.models'; {names}"
+
+
+@any_installation
+def test_shell_prefers_the_models_of_the_project(run, files):
+    command = "assert Step.__module__ == 'shop.models'; Job"
     run(f"call_command('shell', command={command!r})", files)
+
+
+@any_installation
+def test_shell_command_of_another_app_keeps_working(run, files):
+    run(
+        """
+        from django.core.management import get_commands, load_command_class
+        call_command("shell", command="assert Step.__module__ == 'shop.models'; Job, send")
+        call_command("shell", command="assert Group is __import__('django_leasequeue').Group")
+        assert load_command_class(get_commands()["shell"], "shell").help == "The shop's shell."
+        """,
+        files | {SHELL_PATH: OWN_SHELL},
+    )
+
+
+def test_shell_command_of_another_app_can_turn_the_imports_off(run):
+    files = {SHELL_PATH: f"{OWN_SHELL}Command.get_auto_imports = lambda self: None"}
+    run("call_command('shell', command='assert \"Job\" not in globals()')", files)
+
+
+def test_shell_command_of_django_is_not_patched(run):
+    run("""
+        from django.core.management.commands import shell
+        assert shell.Command.get_auto_imports.__module__ == shell.__name__
+    """)

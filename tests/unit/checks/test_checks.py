@@ -456,6 +456,7 @@ def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
     commands.mkdir(parents=True)
     (tmp_path / "other_queue" / "__init__.py").touch()
     (commands / "runjobs.py").touch()
+    (commands / "shell.py").touch()  # An app may have its own shell.
     try:
         for order, expected in (
             (["other_queue", *settings.INSTALLED_APPS], ["W301"]),

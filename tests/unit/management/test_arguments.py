@@ -32,7 +32,7 @@ def options_with_values(parser):
             yield action
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", sorted({*COMMANDS} - {"shell"}))
 def test_no_option_silently_keeps_only_its_last_value(command):
     last_value_wins = {
         action.dest

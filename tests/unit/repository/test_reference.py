@@ -172,7 +172,9 @@ def test_every_command_has_a_section():
     )
 
 
-@pytest.mark.parametrize("name", sorted({*COMMAND_NAMES} - {"jobs", "resumequeue"}))
+@pytest.mark.parametrize(
+    "name", sorted({*COMMAND_NAMES} - {"jobs", "resumequeue", "shell"})
+)
 def test_command_options_are_documented(name):
     command = load_command_class("django_leasequeue", name)
     actions = own_options(command.create_parser("manage.py", name))
