@@ -6,7 +6,7 @@ from django.http import HttpRequest
 from django.urls import URLPattern
 
 from django_leasequeue.admin.base import ReadOnlyAdmin
-from django_leasequeue.admin.job_urls import JobUrlsAdmin
+from django_leasequeue.admin.jobs.job_admin import JobAdmin
 from django_leasequeue.models import Job
 from django_leasequeue.models.index_links import (
     Dashboard,
@@ -15,7 +15,7 @@ from django_leasequeue.models.index_links import (
     TaskList,
 )
 
-# The proxy models that stand for the pages. job_urls.py has the URL of each.
+# The proxy models that stand for the pages. JobAdmin.get_urls() has the URL of each.
 LINK_MODELS = (Dashboard, ErrorList, GroupList, TaskList)
 
 
@@ -29,4 +29,4 @@ class IndexLinkAdmin(ReadOnlyAdmin):
         """Return whether this admin site has the linked page and the user may view it."""
         site = self.admin_site
         jobs = site.get_model_admin(Job) if site.is_registered(Job) else None
-        return isinstance(jobs, JobUrlsAdmin) and jobs.has_view_permission(request)
+        return isinstance(jobs, JobAdmin) and jobs.has_view_permission(request)

@@ -64,7 +64,7 @@ import sys, django
 django.setup()
 from django.contrib import admin
 from django.core.management import call_command
-from django_leasequeue.models import Job, Queue, Schedule, Worker
+from django_leasequeue.models import Job
 
 def loaded(*prefixes):
     names = {name.partition("django_leasequeue.")[2] for name in sys.modules}
@@ -104,13 +104,11 @@ def test_web_process_imports_the_rest_only_on_first_use(run):
         call_command("migrate", run_syncdb=True)
         job = send.using(dedup="a", concurrency="b").dispatch().job
         url = reverse("admin:leasequeue_job_cancel", args=[job.pk])
-        found = loaded("worker.", "monitoring", "checks", "steps.run", "jobs.leases.settle")
+        found = loaded("worker.", "checks", "steps.run", "jobs.leases.settle")
         assert found == ["worker.context"], found
 
         call_command("check")
-        assert loaded("checks.tasks") and not loaded("monitoring", "worker.run")
-        light = ["base", "bidi_responses", "index_links", "job_urls", "lazy"]
-        assert loaded("admin.") == [f"admin.{name}" for name in light], loaded("admin.")
+        assert loaded("checks.tasks") and not loaded("worker.run")
 
         assert job.why()
         client = Client()
@@ -123,61 +121,57 @@ def test_web_process_imports_the_rest_only_on_first_use(run):
     """)
 
 
-def test_stand_ins_match_the_real_admins_that_threads_load_at_once(run):
+def test_admin_imports_no_tasks_and_starts_nothing(run):
     run("""
-        from concurrent.futures import ThreadPoolExecutor
-        from threading import Barrier
+        import threading, urls
+        from django.db import connection
 
-        def describe(model_admin):
-            return sorted(vars(model_admin)), model_admin.formfield_overrides, [
-                (str(url.pattern), url.name, url.callback.__name__, sorted(vars(url.callback)))
-                for url in model_admin.urls
-            ]
-
-        def get_columns(model_admin):
-            barrier.wait()
-            return model_admin.list_display
-
-        stand_ins = [admin.site.get_model_admin(m) for m in (Job, Queue, Schedule, Worker)] * 2
-        descriptions = list(map(describe, stand_ins))
-        assert not loaded("admin.model_admins")
-        barrier = Barrier(8)
-        all_columns = list(ThreadPoolExecutor(8).map(get_columns, stand_ins))
-
-        import django_leasequeue.admin
-        for stand_in, description, columns in zip(stand_ins, descriptions, all_columns):
-            real_class = getattr(django_leasequeue.admin, type(stand_in).__name__)
-            real = real_class(stand_in.model, admin.site)
-            assert isinstance(stand_in, real_class)
-            assert (description, columns) == (describe(real), real.list_display)
-            assert str(stand_in.media) == str(real.media)
-            assert real.check() == []
+        assert loaded("admin.jobs.job_admin")
+        assert "shop.tasks" not in sys.modules
+        assert connection.connection is None
+        assert threading.active_count() == 1
     """)
 
 
-def test_subclass_of_the_registered_class_is_a_real_admin(run):
-    run("""
-        class Themed(type(admin.site.get_model_admin(Job))):
-            ordering = ["misspelt"]
+@pytest.mark.parametrize(
+    "change",
+    [
+        "INSTALLED_APPS.remove('django.contrib.admin')",
+        "INSTALLED_APPS[1] += '.apps.SimpleAdminConfig'",
+    ],
+    ids=["no-admin", "no-autodiscovery"],
+)
+def test_project_without_our_admin_imports_no_pages_or_monitoring(run, change):
+    program = """
+        import django_leasequeue.urls, shop.tasks
+        assert not loaded("admin", "monitoring")
+    """
+    run(program, {"settings.py": SETTINGS + change})
 
-        assert "timing" in Themed.list_display
-        assert [error.id for error in Themed(Job, admin.site).check()] == ["admin.E033"]
+
+def test_checks_report_a_misspelt_column_of_the_registered_admin(run):
+    run("""
+        admin.site.get_model_admin(Job).list_display = ["id", "staus"]
+        assert "admin.E108" in [error.id for error in admin.site.check(None)]
     """)
 
 
-def test_changes_to_the_registered_class_build_on_the_real_admin(run):
+def test_wrapped_view_of_the_registered_admin_works_in_a_subclass(run):
     run("""
-        class Hidden:
-            def has_module_permission(self, request):
-                return False
+        from django.contrib.auth.models import User
+        from django.test import Client
 
-        jobs = admin.site.get_model_admin(Job)
-        jobs.list_per_page = 5
-        type(jobs).__bases__ = (Hidden, *type(jobs).__bases__)
-        type(jobs).list_display += ("priority",)
+        registered = type(admin.site.get_model_admin(Job))
+        view = registered.changelist_view
+        registered.changelist_view = lambda *args: view(*args, {"title": "Our jobs"})
+        admin.site.unregister(Job)
+        @admin.register(Job)
+        class OurJobAdmin(registered): ...
 
-        assert {"timing", "priority"} < set(jobs.list_display)
-        assert isinstance(jobs, Hidden) and jobs.list_per_page == 5
+        call_command("migrate", run_syncdb=True)
+        client = Client()
+        client.force_login(User.objects.create_superuser("root"))
+        assert "Our jobs" in client.get("/admin/leasequeue/job/").text
     """)
 
 

@@ -207,10 +207,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     # --- Actions on a job's page
 
-    def _get_verb_names(self) -> list[str]:
-        """Return the actions that get a URL. The stand-in in admin/lazy.py repeats them."""
-        return [verb.name for verb in self.verbs]
-
     def render_change_form(
         self,
         request: HttpRequest,
@@ -241,12 +237,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
         ]
 
     def _single_job_action_view(
-        self, request: HttpRequest, pk: int, verb: str
+        self, request: HttpRequest, pk: int, job_action: JobAction
     ) -> HttpResponse:
         """Confirm (GET) or run (POST) an action on a single job."""
-        job_action = next(action for action in self.verbs if action.name == verb)
         job = self.get_object(request, str(pk))
-        self._check_access(request, job, permission=verb)
+        self._check_access(request, job, permission=job_action.name)
         if job is None:
             self._show_result_messages(request, job_action, {"gone": {pk: None}})
             return HttpResponseRedirect(self._url("job_changelist"))

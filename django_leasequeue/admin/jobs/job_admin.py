@@ -1,5 +1,6 @@
 """JobAdmin, which combines the job list, the job page, the actions and the dashboard."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -8,8 +9,10 @@ from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
+from django.urls import URLPattern, path
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
+from django.views.decorators.debug import sensitive_post_parameters
 
 from django_leasequeue import db
 from django_leasequeue.admin import display, hidden_data, sentence_links
@@ -33,7 +36,6 @@ from django_leasequeue.admin.job_list.job_filters import (
     WorkerFilter,
 )
 from django_leasequeue.admin.job_list.job_list import IdListPaginator, JobChangeList
-from django_leasequeue.admin.job_urls import JobUrlsAdmin
 from django_leasequeue.admin.jobs import job_page
 from django_leasequeue.admin.jobs.job_page import (
     describe_job_holding_dedup_id,
@@ -49,6 +51,7 @@ from django_leasequeue.admin.tasks.task_pages import TaskPagesAdmin
 from django_leasequeue.admin.workflows.group_page import GroupPageAdmin
 from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
 from django_leasequeue.admin.workflows.workflow_page import WorkflowPageAdmin
+from django_leasequeue.db.transactions import never_atomic
 from django_leasequeue.jobs.why.causes import get_diagnostics_annotations
 from django_leasequeue.models import Job
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
@@ -111,7 +114,6 @@ TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
 class JobAdmin(
-    JobUrlsAdmin,
     DashboardAdmin,
     ErrorsPageAdmin,
     TaskPagesAdmin,
@@ -255,6 +257,53 @@ class JobAdmin(
 
     class Media:  # pyright: ignore[reportIncompatibleVariableOverride]
         css = {"all": ["leasequeue/lists.css", "leasequeue/job_list.css"]}
+
+    def get_urls(self) -> list[URLPattern]:
+        wrap = self.admin_site.admin_view
+        # Any field may hold a secret, so keep all of them out of error reports.
+        dispatch = sensitive_post_parameters()(wrap(self.dispatch_page))
+        # The value may be a secret too. In a transaction around the view, a conflict
+        # with a worker couldn't be retried.
+        signal = never_atomic(
+            sensitive_post_parameters("value")(wrap(self.signal_page))
+        )
+        # On SQLite, a transaction around the view would wait for the lock that the
+        # hanging job may hold, or fail at once when it writes after reading.
+        stack = never_atomic(wrap(self.stack_page))
+        # The admin's index links to a page by its second name. See index_links.py.
+        pages: list[tuple[str, Callable[..., Any], *tuple[str, ...]]] = [
+            ("dashboard/", wrap(self.dashboard), "dashboard", "dashboard_changelist"),
+            ("errors/", wrap(self.errors_page), "job_errors", "errorlist_changelist"),
+            ("tasks/", wrap(self.task_list_page), "job_tasks", "tasklist_changelist"),
+            ("task/", wrap(self.task_page), "job_task"),
+            (
+                "groups/",
+                wrap(self.group_list_page),
+                "job_groups",
+                "grouplist_changelist",
+            ),
+            ("group/", wrap(self.group_page), "group"),
+            ("group/resume/", wrap(self._resume_group_view), "group_resume"),
+            ("workflow/", wrap(self.workflow_page), "job_workflow"),
+            (
+                "workflow/resume/",
+                wrap(self._resume_workflow_view),
+                "job_workflow_resume",
+            ),
+            ("dispatch/", dispatch, "job_dispatch"),
+            ("<int:pk>/resume/", wrap(self._resume_job_view), "job_resume"),
+            ("<int:pk>/signal/", signal, "job_signal"),
+            ("<int:pk>/stack/", stack, "job_stack"),
+        ]
+        for verb in self.verbs:
+            view = partial(self._single_job_action_view, job_action=verb)
+            pages.append((f"<int:pk>/{verb.name}/", wrap(view), f"job_{verb.name}"))
+        urls = [
+            path(route, view, name=f"leasequeue_{name}")
+            for route, view, *names in pages
+            for name in names
+        ]
+        return [*urls, *super().get_urls()]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the jobs. On a job's page, annotate which related rows exist."""
