@@ -169,6 +169,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         try:
             changelist = super().get_changelist_instance(request)
             len(changelist.result_list)
+            self._load_row_data(request, changelist.result_list)
         except (DatabaseError, OverflowError) as error:
             logger.exception(
                 "Could not load the list of %s.", self.opts.verbose_name_plural
@@ -178,6 +179,12 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             # Django's "Select … to view" would leave no room for the links beside it.
             changelist.title = str(capfirst(self.opts.verbose_name_plural))
         return changelist
+
+    def _load_row_data(self, request: HttpRequest, rows: Any) -> None:
+        """Add to one page of rows what the columns of `list_display` need.
+
+        The ChangeList can't do this, since get_changelist() may return any other.
+        """
 
     def get_page_context(
         self, request: HttpRequest, title: str, *crumbs: tuple[str, str]

@@ -157,6 +157,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 # search, though: it has a time limit and might miss jobs that the user
                 # confirmed.
                 matching, _ids = getattr(queryset, "rows_and_ids", (None, None))
+                if matching is None and request.GET:
+                    matching = queryset  # Another ChangeList may have filtered it.
                 changelist = getattr(queryset, "changelist", None)
                 errors = changelist and changelist.error_filter
                 self._run_action(request, job_action, ids, form, matching, errors)

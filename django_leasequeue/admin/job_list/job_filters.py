@@ -19,7 +19,7 @@ from django_leasequeue.admin.job_list.job_range import (
     get_queue_names,
     parse_url_datetime,
 )
-from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR
+from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.jobs.why.obstacles import (
     PendingState,
     get_filter_for_pending_state,
@@ -122,17 +122,26 @@ class WorkerFilter(ExactValueFilter):
 
 
 class ErrorClassFilter(ExactValueFilter):
-    """Filter by the current error's class or cause. JobChangeList compares the errors."""
+    """Filter by the current error's class or cause."""
 
     title = _("error")
     parameter_name = "error"
+    # If false, the filter selects all jobs that can have an error.
+    compares_errors = True
 
     def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
         names = get_known_exception_classes(jobs.db, MAX_FILTER_CHOICES)
         return sorted({name.removeprefix("builtins.") for name in names})
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        return queryset.filter(MAY_HAVE_ERROR) if self.value() else queryset
+        if not (value := self.value()):
+            return queryset
+        jobs = queryset.filter(MAY_HAVE_ERROR)
+        if not self.compares_errors:
+            return jobs
+        condition: dict[str, Any] = {self.parameter_name: value}
+        ids = list(jobs.values_list("pk", flat=True))
+        return jobs.filter(pk__in=ErrorFilter(**condition).filter_ids(jobs, ids))
 
 
 class ErrorMessageFilter(ErrorClassFilter):

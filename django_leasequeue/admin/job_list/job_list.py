@@ -13,7 +13,6 @@ from typing import Any, cast
 from django.contrib import messages
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR
-from django.core.exceptions import PermissionDenied
 from django.core.paginator import Page
 from django.db.models import QuerySet
 from django.http import HttpRequest
@@ -23,7 +22,8 @@ from django.utils.translation import gettext as _
 from django_leasequeue import db
 from django_leasequeue.admin import base
 from django_leasequeue.admin.base import CappedPaginator, OnlyListedFieldsChangeList
-from django_leasequeue.admin.job_list import job_periods, job_range, job_row, job_search
+from django_leasequeue.admin.job_list import job_periods, job_range, job_search
+from django_leasequeue.admin.job_list.job_filters import ErrorClassFilter
 from django_leasequeue.admin.job_list.job_range import (
     IdRange,
     IndexableJobFilters,
@@ -101,6 +101,14 @@ class JobChangeList(OnlyListedFieldsChangeList):
         filter_params.pop(DISPATCHED_VAR, None)
         return filter_params
 
+    def get_filters(self, request: HttpRequest) -> Any:
+        filters = super().get_filters(request)
+        for spec in filters[0]:
+            if isinstance(spec, ErrorClassFilter):
+                # _read_ids() compares the errors, and reads only a limited number.
+                spec.compares_errors = False
+        return filters
+
     def get_query_string(
         self,
         new_params: dict[str, Any] | None = None,
@@ -137,10 +145,6 @@ class JobChangeList(OnlyListedFieldsChangeList):
         self.error_filter = ErrorFilter(
             request.GET.get("error", ""), request.GET.get("message", "")
         )
-        can_view_data = self.model_admin.has_see_arguments_permission(request)
-        if self.error_filter.message and not can_view_data:
-            # The filter would let the user guess a hidden message.
-            raise PermissionDenied
         # Hide the search term from Django so that it doesn't run its own search.
         # _find_matching_ids() does the search instead.
         search_term, self.query = self.query, ""
@@ -160,6 +164,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         rows = self._filter_by_dispatch_period(rows)
         if not (search_term.strip() or self.period or self.get_filters_params()):
             return self.id_range.filter_jobs(rows)
+        can_view_data = self.model_admin.has_see_arguments_permission(request)
         ids = self._find_matching_ids(rows, search_term, can_view_data)
         self.is_truncated = len(ids) > base.MAX_LISTED_JOBS
         self.matching_ids = ids[: base.MAX_LISTED_JOBS]
@@ -230,9 +235,6 @@ class JobChangeList(OnlyListedFieldsChangeList):
         super().get_results(request)
         if self.matching_ids is None:
             self.is_truncated = self.paginator.is_truncated
-        can_view_data = self.model_admin.has_see_arguments_permission(request)
-        urls = base.AdminUrlBuilder(self.model_admin.admin_site, request)
-        job_row.prefetch_row_data(self.result_list, can_view_data, urls)
 
     # --- Choosing the range of ids to search
 

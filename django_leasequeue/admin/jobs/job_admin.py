@@ -6,6 +6,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
+from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
@@ -368,11 +369,20 @@ class JobAdmin(
         return job_search.search_queryset(queryset, search_term), False
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        can_view_data = self.has_see_arguments_permission(request)
+        if request.GET.get("message") and not can_view_data:
+            # The filter would let the user guess a hidden message.
+            raise PermissionDenied
         with db.force_index_scans(self.get_queryset(request).db):
             return super().get_changelist_instance(request)
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         return JobChangeList
+
+    def _load_row_data(self, request: HttpRequest, rows: Any) -> None:
+        urls = AdminUrlBuilder(self.admin_site, request)
+        can_view_data = self.has_see_arguments_permission(request)
+        job_row.prefetch_row_data(rows, can_view_data, urls)
 
     def get_paginator(
         self,

@@ -199,13 +199,10 @@ def warn_about_global_pause(request: HttpRequest) -> bool:
 class QueueChangeList(OnlyListedFieldsChangeList):
     """A ChangeList of all known queues, including those without a database row."""
 
-    model_admin: Any
-
     def get_results(self, request: HttpRequest) -> None:
         queues = get_known_queues(self.root_queryset, self.query)
         self.paginator = Paginator(queues, self.list_per_page)
         self.result_list = self.paginator.get_page(self.page_num).object_list
-        self.model_admin.load_figures(request, self.result_list)
         self.result_count = len(queues)
         self.multi_page = self.paginator.num_pages > 1
         self.can_show_all = self.show_full_result_count = False
@@ -310,6 +307,9 @@ class QueueAdmin(ReadOnlyAdmin):
         """Return the columns, without the job counts if the user may not view jobs."""
         hidden = () if self._can_view_jobs(request) else JOB_COUNT_FIELDS
         return [column for column in self.list_display if column not in hidden]
+
+    def _load_row_data(self, request: HttpRequest, rows: Any) -> None:
+        self.load_figures(request, list(rows))
 
     def load_figures(self, request: HttpRequest, queues: list[Any]) -> None:
         """Set `figures` on each queue to its row of build_queue_rows()."""
