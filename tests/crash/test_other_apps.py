@@ -35,9 +35,9 @@ def environment(request, tmp_path):
         }
 
 
-def run_steps(environment, *steps):
+def run_steps(environment, *steps, module="tests.other_apps"):
     result = subprocess.run(
-        [sys.executable, "-m", "tests.other_apps", *steps],
+        [sys.executable, "-m", module, *steps],
         capture_output=True,
         text=True,
         cwd=ROOT,
@@ -60,6 +60,17 @@ def test_dispatch_schedules_workers_and_admin(environment, worker_process):
     # This step comes last because it advances the clock, which leaves the schedule's
     # next tick in the future.
     run_steps(environment, "alone")
+
+
+def test_admin_with_unfold_and_djangoql():
+    with scratch_database(migrated=False) as alias:
+        names = json.dumps({"default": connections[alias].settings_dict["NAME"]})
+        environment = {
+            **worker_environment(),
+            "DJANGO_SETTINGS_MODULE": "tests.other_apps.admin_settings",
+            "LEASEQUEUE_TEST_NAMES": names,
+        }
+        run_steps(environment, module="tests.other_apps.admin_add_ons")
 
 
 @pytest.fixture
