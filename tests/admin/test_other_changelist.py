@@ -1,9 +1,13 @@
 """The lists work with Django's own ChangeList, which a mixin's get_changelist() may return."""
 
+from unittest import mock
+
 import pytest
 from django.contrib.admin.views.main import ChangeList
 
 from django_leasequeue.admin import JobAdmin, QueueAdmin
+from django_leasequeue.admin.job_list import job_filters
+from django_leasequeue.admin.job_list.job_list import JobChangeList
 from django_leasequeue.models import Job, Queue
 from tests.admin.action_requests import confirm_action, job_statuses, request_action
 from tests.admin.pages import JOBS, QUEUES, listed_ids, page
@@ -62,3 +66,14 @@ def test_queue_list_shows_its_columns(admin_client):
     JobFactory(queue="mail", leased=True)
     [queue] = admin_client.get(QUEUES).context["cl"].result_list
     assert str(queue.figures["running"]) == "1"
+
+
+def test_our_changelist_keeps_the_filter_from_reading_every_error(admin_client):
+    job = create_failed_job("builtins.ValueError", "no stock")
+    create_failed_job("builtins.KeyError", "price")
+    with (
+        mock.patch.object(JobAdmin, "get_changelist", return_value=JobChangeList),
+        mock.patch.object(job_filters, "ErrorFilter") as error_filter,
+    ):
+        assert listed_ids(admin_client, "?error=ValueError") == [job.pk]
+    error_filter.assert_not_called()
