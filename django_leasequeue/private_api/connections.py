@@ -35,9 +35,15 @@ def is_execute_wrapper_caller_frame(frame: FrameType) -> bool:
     return frame.f_code.co_name == "_execute_with_wrappers"
 
 
-def is_connect_frame(frame: FrameType) -> bool:
-    """Return whether this stack frame is Django's connect()."""
-    return frame.f_code.co_qualname == "BaseDatabaseWrapper.connect"
+def is_connecting(connection: Any) -> bool:
+    """Return whether connect() has begun since clear_connecting_flag(), and has no driver yet."""
+    return connection.connection is None and connection.health_check_done
+
+
+def clear_connecting_flag(connection: Any) -> None:
+    """Clear the flag that connect() sets, which has no effect while the connection is closed."""
+    if connection.connection is None:
+        set_existing_attributes(connection, health_check_done=False)
 
 
 def get_isolation_level(connection: Any) -> Any:

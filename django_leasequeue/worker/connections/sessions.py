@@ -5,8 +5,8 @@ Opening a connection takes longer than most jobs, so connections are reused like
 - After a job, the session is reset on the server (session_reset.py).
 - The driver's connection is detached from Django's connection object, which then
   appears closed.
-- The next connect() gets the same driver connection back, as if from a pool. Django
-  initializes it and sends connection_created.
+- The next connect() gets the same driver connection back, as if from a pool, provided
+  that its parameters are the same. Django initializes it and sends connection_created.
 
 If a job never connects, there is nothing to reset.
 
@@ -17,7 +17,6 @@ of django-tenants. So its attributes and execute wrappers are restored after eac
 import contextlib
 import math
 import select
-import sys
 from typing import Any
 
 from django.db import Error
@@ -26,13 +25,13 @@ from django.utils.functional import cached_property
 from django_leasequeue import clock
 from django_leasequeue.db.transactions import has_open_transaction
 from django_leasequeue.private_api.connections import (
+    clear_connecting_flag,
     clear_query_log,
     detach_driver_connection,
     extend_conn_max_age,
     get_connection_factory,
     get_execute_wrappers,
-    is_connect_frame,
-    overrides_get_new_connection,
+    is_connecting,
     set_connection_factory,
 )
 from django_leasequeue.private_api.transactions import clear_transaction_state
@@ -49,13 +48,6 @@ CONNECTION_IDLE_SECONDS = 1.0
 # If CONN_MAX_AGE is 0, a busy thread reconnects after this many seconds. That is cheap,
 # and frees the memory that the session has accumulated on the server.
 _MAX_CONNECTION_AGE_SECONDS = 60.0
-# The drivers' parameters that decide whose data a connection sees.
-_DESTINATION = ("host", "unix_socket", "dbname", "database", "db", "user", "options")
-# A new value of these needs no new connection. django-prometheus makes a cursor class each time.
-_IGNORED_PARAMS = dict.fromkeys(["PASSWORD", "password", "passwd", "cursor_factory"])
-# The aliases whose backend has returned a password, or a destination, that isn't in the settings.
-_aliases_with_tokens: set[str] = set()
-_aliases_with_tenants: set[str] = set()
 # The time at which all idle connections were last declared unusable, as after a
 # database outage. Connections that were idle then are not reused.
 _sessions_invalidated_at = -1.0
@@ -126,9 +118,12 @@ class SessionManager:
         # with, when it expires, and since when it has been idle.
         self._session_resetter: SessionResetter | None = None
         self._connection_params: dict[str, Any] = {}
-        self._attributes_from_params: dict[str, Any] = {}
         self._connection_settings: dict[str, Any] = {}
         self._connection_expires_at = self._connection_idle_since = 0.0
+        # The attributes that the backend's get_connection_params() has set, and whether
+        # it has returned a password that isn't in the settings.
+        self._attributes_from_params: dict[str, Any] = {}
+        self._has_login_token = False
 
     def begin_job(self, *, keep: bool) -> None:
         """Save the Django connection's attributes, so that end_job() can restore them.
@@ -136,6 +131,7 @@ class SessionManager:
         If `keep` is true, the driver connection is reused even if CONN_MAX_AGE is 0.
         """
         self._reuse_connections = keep
+        clear_connecting_flag(self._connection)
         if self._attributes_before_job is None:
             # With DEBUG on, Django records every query and only clears that log at each request.
             clear_query_log(self._connection)
@@ -236,45 +232,30 @@ class SessionManager:
                 connection_pools.disconnect_pooled_connection(driver)
 
     def _get_params(self) -> dict[str, Any]:
-        """Return the connection parameters. Reusing a connection requests no new login token."""
+        """Return the connection parameters, by which a backend may pick the job's tenant."""
         connection, attributes = self._connection, vars(self._connection)
-        # Other callers than connect() open their own connection, so they need a valid token.
-        if self._can_reuse_params() and is_connect_frame(sys._getframe(1)):
+        if connection.settings_dict["CONN_MAX_AGE"] == 0:
+            return self._original_get_params()
+        # As in Django, a persistent connection needs no new token. Other callers than
+        # connect() open their own connection, so they do.
+        if (
+            self._has_login_token
+            and self.idle_driver_connection is not None
+            and is_connecting(connection)
+            and _get_settings_without_password(connection) == self._connection_settings
+        ):
             attributes.update(self._attributes_from_params)
             return self._connection_params
-        configured = [None, *_flatten_settings(connection).values()]
+        settings = connection.settings_dict
+        configured = [None, settings["PASSWORD"], *settings["OPTIONS"].values()]
         before, params = attributes.copy(), self._original_get_params()
-        if params == self._connection_params and self.idle_driver_connection:
-            return params  # These were examined when the connection was opened.
         # Backends also set attributes in that call, which end_job() removes.
         for name, value in attributes.items():
             if name not in before or before[name] is not value:
                 self._attributes_from_params[name] = value
-        if params.get("passwd", params.get("password")) not in configured:
-            _aliases_with_tokens.add(connection.alias)
-        if any(params.get(name) not in configured for name in _DESTINATION):
-            _aliases_with_tenants.add(connection.alias)
+        password = params.get("passwd", params.get("password"))
+        self._has_login_token = password not in configured
         return params
-
-    def _can_reuse_params(self) -> bool:
-        """Return whether connect() can do without the backend's get_connection_params().
-
-        That method may pick the job's tenant, so it is skipped only if it makes tokens.
-        """
-        connection = self._connection
-        if connection.alias not in _aliases_with_tokens:
-            return False
-        settings = _flatten_settings(connection)
-        if not _are_equivalent(settings, self._connection_settings):
-            return False
-        if self.idle_driver_connection is None:
-            # Django's pool ignores the parameters, but a backend's own pool may not.
-            return bool(settings.get("pool")) and not overrides_get_new_connection(
-                connection
-            )
-        # With persistent connections, Django doesn't call the method for each request either.
-        is_persistent = settings["CONN_MAX_AGE"] != 0
-        return is_persistent or connection.alias not in _aliases_with_tenants
 
     def _reuse_or_open_connection(self, params: dict[str, Any]) -> Any:
         """Return the idle driver connection, or open a new one. Django's connect() calls this."""
@@ -337,8 +318,9 @@ class SessionManager:
             or connection_pools.is_pooled(self._connection, driver)
         ):
             self._session_resetter = create_session_resetter(connection, driver, params)
-            self._connection_params = params
-            self._connection_settings = _flatten_settings(connection)
+            # A backend may return the same dictionary each time, with other values.
+            self._connection_params = dict(params)
+            self._connection_settings = _get_settings_without_password(connection)
             lifetime = (
                 math.inf if max_age is None else max_age or _MAX_CONNECTION_AGE_SECONDS
             )
@@ -363,18 +345,28 @@ class SessionManager:
             if must_test and not connection.is_usable():
                 return False
             self._session_resetter.prepare_for_reuse()
+            factory = params.get("cursor_factory")
+            if factory is not self._connection_params.get("cursor_factory"):
+                driver.cursor_factory = factory
             return True
         finally:
             detach_driver_connection(connection)
 
 
-def _flatten_settings(connection: Any) -> dict[str, Any]:
-    return {**connection.settings_dict, **connection.settings_dict["OPTIONS"]}
+def _get_settings_without_password(connection: Any) -> dict[str, Any]:
+    # A backend may store each token in the settings, which all threads share.
+    settings = connection.settings_dict
+    return {**settings, **settings["OPTIONS"], "PASSWORD": None}
 
 
 def _are_equivalent(first: dict[str, Any], second: dict[str, Any]) -> bool:
-    """Return whether one connection can serve both sets of parameters or settings."""
-    return first | _IGNORED_PARAMS == second | _IGNORED_PARAMS
+    """Return whether one connection can serve both sets of parameters.
+
+    The password counts, since a proxy may pick the database by it. The cursor class can
+    be changed on an open connection, and django-prometheus makes a new one each time.
+    """
+    ignored = {"cursor_factory": None}
+    return first | ignored == second | ignored
 
 
 def _was_closed_by_server(driver: Any) -> bool:

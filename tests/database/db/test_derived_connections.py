@@ -1,4 +1,4 @@
-"""Credentials are read from the live settings, and only when a connection is really opened."""
+"""Credentials come from the live settings, and persistent connections need no new token."""
 
 import ssl
 from unittest import mock
@@ -32,8 +32,6 @@ def chosen(monkeypatch):
         "get_connection_params",
         lambda self: original(self) | ({} if self is own else chosen),
     )
-    monkeypatch.setattr(sessions, "_aliases_with_tokens", set())
-    monkeypatch.setattr(sessions, "_aliases_with_tenants", set())
     return chosen
 
 
@@ -81,7 +79,18 @@ def test_options_are_not_deep_copied():
     assert connect.call_args.args[0]["ssl"] is context
 
 
-def test_reused_connection_needs_no_token(logins):
+@pytest.fixture
+def persistent(options):  # noqa: F811
+    connections.settings["default"]["CONN_MAX_AGE"] = None
+
+
+def test_unchanged_token_needs_no_new_connection(logins):
+    first, second = get_driver_connections(write, write)
+    assert first is second
+    assert len(logins) == 2
+
+
+def test_persistent_connection_needs_no_token(logins, persistent):
     def rotate():
         connection.settings_dict["PASSWORD"] = "second"
 
@@ -95,15 +104,30 @@ def test_failed_job_needs_no_token(logins):
     assert logins == []
 
 
-def test_replaced_connection_gets_a_new_token(logins):
+def test_replaced_connection_gets_a_new_token(logins, persistent):
     first, second = get_driver_connections(write, sessions.invalidate_idle_sessions)
     assert first is not second
     assert len(logins) == 2
 
 
-def test_task_that_asks_for_the_parameters_gets_a_new_token(logins):
-    get_driver_connections(write, lambda: connection.get_connection_params())
-    assert len(logins) == 2
+def test_task_that_asks_for_the_parameters_gets_a_new_token(logins, persistent):
+    def reconnect():
+        write()
+        connection.close()
+
+    def ask():
+        connection.get_connection_params()
+
+    get_driver_connections(reconnect, ask, ask)
+    assert len(logins) == 4
+
+
+def test_persistent_connection_with_a_token_follows_the_settings(logins, persistent):
+    def switch():
+        connection.settings_dict["NAME"] = connections.settings["other"]["NAME"]
+
+    first, second = get_driver_connections(write, switch)
+    assert first is not second
 
 
 def test_settings_that_are_changed_in_place_get_a_new_connection():
@@ -127,23 +151,7 @@ def test_backend_that_picks_the_database_is_asked_for_each_job(chosen, max_age):
     assert first is not second is third
 
 
-def test_backend_with_tokens_is_asked_once_it_has_picked_a_database(chosen, logins):
-    tenant, public = pick_database(chosen, "other"), pick_database(chosen, "default")
-    first, second, third = get_driver_connections(tenant, public, tenant)
-    assert first is not second is not third
-
-
 def test_persistent_connection_needs_no_secret_that_names_the_database(chosen, logins):
     connections.settings["default"]["CONN_MAX_AGE"] = None
     get_driver_connections(pick_database(chosen, "other"), int, int)
     assert len(logins) == 1
-
-
-@pytest.mark.skipif(connection.Database.__name__ != "psycopg", reason="psycopg 3 only")
-def test_pooled_connection_needs_no_token(logins):
-    connections.settings["default"]["OPTIONS"]["pool"] = {"min_size": 1}
-    try:
-        get_driver_connections(write, logins.clear, write)
-    finally:
-        in_worker(lambda: connection.close_pool())
-    assert logins == []

@@ -78,6 +78,23 @@ def test_connect_calls_the_hooks_of_the_instance(fresh):
     fresh.init_connection_state.assert_called_once_with()
 
 
+def test_connect_sets_its_flag_before_it_asks_for_the_parameters(fresh):
+    get_params, seen = fresh.get_connection_params, []
+
+    def look():
+        seen.append(private.is_connecting(fresh))
+        return get_params()
+
+    fresh.get_connection_params = look
+    fresh.ensure_connection()
+    look()
+    with closing(fresh.connection):
+        private.detach_driver_connection(fresh)
+    private.clear_connecting_flag(fresh)
+    look()
+    assert seen == [True, False, False]
+
+
 @on_servers
 def test_isolation_level_comes_from_the_settings(fresh):
     level = 4 if connection.vendor == "postgresql" else "serializable"
