@@ -375,23 +375,14 @@ def _warn_about_keys(
     args_text: str,
     kwargs_text: str,
 ) -> None:
-    """Warn about unfilled placeholders, and about keys that differ for equal arguments."""
-    literals, templates = [dedup.id] if dedup else [], list[str]()
-    for name in ("concurrency", "rate", "share"):
-        if (option := getattr(spec, name)) is not None:
-            literals += _get_keys(option)
-        elif option := getattr(task, name):
-            templates += _get_keys(option)
-    for key in literals:
+    """Warn about placeholders in the dedup id and in the dispatch's own keys."""
+    keys = [dedup.id] if dedup else []
+    for option in (spec.concurrency, spec.rate, spec.share):
+        if option is not None:
+            keys += _get_keys(option)
+    for key in keys:
         if "{" in key:
             key_warnings.warn_about_placeholders(task, key, args_text + kwargs_text)
-    kwargs = spec.kwargs or {}
-    if any(map(key_warnings.is_ambiguous, (*spec.args, *kwargs.values()))):
-        key_warnings.warn_about_key_spelling(task, templates, spec.args, kwargs)
-        if dedup and spec.dedup is None:
-            key_warnings.warn_about_dedup_spelling(
-                task, dedup.id, *_load_task_arguments(task, args_text, kwargs_text)
-            )
 
 
 def _get_keys(option: Any) -> list[str]:

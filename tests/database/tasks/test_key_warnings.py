@@ -1,7 +1,8 @@
-"""Tests for the warnings about unfilled placeholders and ambiguous values in keys."""
+"""Tests for the warning about unfilled placeholders in keys and dedup ids."""
 
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import datetime
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -9,9 +10,6 @@ from django_leasequeue import Concurrency, Dedup, Rate, Share, every
 from django_leasequeue.checks.tasks import check_schedules
 from django_leasequeue.models import Job
 from tests.support.job_rows import temporary_task
-
-NOON = datetime(2049, 1, 31, 12, tzinfo=UTC)
-LOCAL_NOON = NOON.astimezone(timezone(timedelta(hours=1)))
 
 
 def book(value, other=None):
@@ -64,36 +62,30 @@ def test_text_with_braces_stays_text():
             assert job.dedup_id == job.concurrency_key == job.share == key
 
 
+@pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(
-    "usual, equal",
+    "value, text",
     [
-        (NOON, LOCAL_NOON),
-        (Decimal("1.5"), Decimal("1.50")),
-        (Decimal(100), Decimal("1E+2")),
-        (7, 7.0),
+        (Decimal("12.55"), "12.55"),
+        (Decimal("12.50"), "12.50"),
+        (7.0, "7.0"),
+        (
+            datetime(2049, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo")),
+            "2049-01-01 00:00:00+09:00",
+        ),
     ],
 )
-def test_second_spelling_of_a_value_warns(usual, equal):
-    dedup = {"dedup": lambda value, other=None: f"k:{value}"}
-    for options in [*limit_options("k:{value}"), dedup]:
-        with temporary_task(book, **options) as task:
-            task.dispatch(usual, other=equal)
-            with pytest.raises(RuntimeWarning, match="depends on how"):
-                task.dispatch(equal)
-            with pytest.raises(RuntimeWarning, match="depends on how"):
-                task.dispatch(value=equal)
+def test_value_keeps_its_spelling_without_a_warning(value, text):
+    options = {"concurrency": "k:{value}", "share": "k:{value}"}
+    with temporary_task(book, dedup=lambda value: f"k:{value}", **options) as task:
+        job, _ = task.dispatch(value)
+    assert job.dedup_id == job.concurrency_key == job.share == f"k:{text}"
 
 
-def test_deliberate_spelling_keeps_its_key_without_a_warning():
-    options = {"concurrency": "k:{value!s}", "dedup": lambda value: f"k:{value:.2f}"}
-    with temporary_task(book, **options) as task:
-        job, _ = task.dispatch(Decimal("1.50"))
-    assert job.concurrency_key == job.dedup_id == "k:1.50"
-
-
-def test_change_can_correct_the_spelling_of_a_dedup_id():
-    with temporary_task(book, dedup=lambda value: f"k:{value}") as task:
+def test_change_does_not_warn_about_the_dedup_id_that_it_replaces():
+    ids = {1: "k:{value}", 2: "k:2"}
+    with temporary_task(book, dedup=lambda value: ids[value]) as task:
         with pytest.warns(RuntimeWarning):
-            task.dispatch(Decimal("1.50"))
-        Job.objects.all().change(args=[Decimal("1.5")])
-    assert Job.objects.get().dedup_id == "k:1.5"
+            task.dispatch(1)
+        Job.objects.all().change(args=[2])
+    assert Job.objects.get().dedup_id == "k:2"
