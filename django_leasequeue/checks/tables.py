@@ -144,8 +144,9 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
                 f"{outdated.task!r} without the current rate or concurrency limits of their "
                 f"task and queue, for example job {outdated.example_job_id}.",
                 f"After the deploy, run 'manage.py jobs change --task {outdated.task} "
-                f"--limits update --database {alias}'. If using() overrides these limits on "
-                "purpose, silence this check.",
+                f"--limits update --database {alias}'. The command overwrites limits passed to "
+                "using() for the same keys. If using() overrides these limits on purpose, "
+                "silence this check instead.",
             )
 
 

@@ -51,6 +51,25 @@ def test_w126_command_in_the_hint_limits_the_whole_backlog(limit, monkeypatch):
         assert sorted(job.args for job in claim()) == ['["a"]', '["a"]', '["b"]']
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rate": Rate("smtp:a", 9, per=HOUR)},
+        {"concurrency": Concurrency("smtp:a", 9)},
+    ],
+)
+def test_w126_hint_says_that_its_command_overwrites_limits_from_using(options):
+    with temporary_task(mail, **(rate if "rate" in options else slots)(2)) as task:
+        overridden = task.using(**options).dispatch("a").job
+        usual = task.dispatch("a").job
+        [hint] = get_hints()
+        call_command(*shlex.split(hint.split("'")[1])[1:], "--yes")
+    assert get_job_limits(overridden) != get_job_limits(usual)
+    overridden.refresh_from_db()
+    assert get_job_limits(overridden) == get_job_limits(usual)
+    assert "overwrites limits passed to using()" in hint
+
+
 @pytest.mark.parametrize("limit", [rate, slots])
 def test_raised_or_removed_limit_frees_blocked_jobs(limit):
     dispatch_backlog(**limit(1))
