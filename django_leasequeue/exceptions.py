@@ -24,6 +24,10 @@ def _rebuilt(
     return error
 
 
+class LeaseQueueWarning(RuntimeWarning):
+    """The category of all Python warnings issued by this package."""
+
+
 class UnknownTask(LeaseQueueError, LookupError):
     """No task with this name is registered in this process.
 

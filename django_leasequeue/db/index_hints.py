@@ -5,7 +5,6 @@ every row that a locking statement reads, so that statement would wait for unrel
 """
 
 import re
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -16,6 +15,7 @@ from django.db.models import Model, QuerySet, TextField
 
 from django_leasequeue.private_api.connections import get_execute_wrappers
 from django_leasequeue.private_api.querysets import AnyQuerySet, with_table_hint
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 
 def force_index(rows: AnyQuerySet, index: str = "PRIMARY") -> AnyQuerySet:
@@ -76,12 +76,10 @@ def force_index_in_writes(
     finally:
         get_execute_wrappers(connection).remove(add_hint)
     if has_missed and not has_hinted:
-        warnings.warn(
+        warn_at_caller(
             f"django-leasequeue couldn't add an index hint to a write to {table}, so the write may "
             "wait for locks on unrelated rows. This version of Django or this database backend "
-            "generates SQL in an unknown form.",
-            RuntimeWarning,
-            stacklevel=3,
+            "generates SQL in an unknown form."
         )
 
 

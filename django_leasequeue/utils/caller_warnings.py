@@ -5,16 +5,18 @@ import warnings
 from collections.abc import Collection
 from types import FrameType
 
+from django_leasequeue.exceptions import LeaseQueueWarning
+
 
 def warn_at_caller(message: str) -> None:
-    """Issue a RuntimeWarning at the nearest line outside this package and Django."""
+    """Issue a LeaseQueueWarning at the nearest line outside this package and Django."""
     frame: FrameType | None = sys._getframe()
     stacklevel = 1
     while frame and frame.f_globals.get("__name__", "").startswith(
         ("django_leasequeue.", "django.", "django_tasks.", "contextlib")
     ):
         frame, stacklevel = frame.f_back, stacklevel + 1
-    warnings.warn(message, RuntimeWarning, stacklevel=stacklevel)
+    warnings.warn(message, LeaseQueueWarning, stacklevel=stacklevel)
 
 
 def describe_jobs(ids: Collection[int]) -> str:

@@ -1,6 +1,11 @@
 """Check the examples and tables of docs/troubleshooting.md."""
 
+import warnings
+
+import pytest
+
 from django_leasequeue import history
+from django_leasequeue.exceptions import LeaseQueueWarning
 from django_leasequeue.jobs.why import why
 from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.models import Job
@@ -26,6 +31,14 @@ def test_examples(manual):
     assert Job.objects.get().status == "cancelled"
     for call in ("job.why()", "Job.objects.why(41)", "job.awhy()"):
         assert call in page.blocks("Causes")[0].code
+
+
+def test_filter_applies_only_to_the_warnings_of_the_package(manual):
+    warnings.simplefilter("ignore")
+    manual("troubleshooting.md").run("How do I filter the warnings?")
+    warnings.warn("Another library's warning.", RuntimeWarning, stacklevel=1)
+    with pytest.raises(LeaseQueueWarning, match="may run twice"):
+        JobFactory().save()
 
 
 def test_documented_causes_are_complete():

@@ -52,6 +52,7 @@ def test_every_error_has_an_example():
     }
     # This one must pass a task's `except Exception`.
     classes.remove(exceptions.JobSuspended)
+    classes.remove(exceptions.LeaseQueueWarning)
     assert {type(error) for error in EXAMPLES} == classes - {LeaseQueueError}
     assert all(issubclass(cls, LeaseQueueError) for cls in classes)
 
