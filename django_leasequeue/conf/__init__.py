@@ -107,6 +107,8 @@ class Conf:
     # Whether a thread keeps its database connections open between consecutive jobs,
     # even if CONN_MAX_AGE is 0.
     keep_connections = _GlobalSettingDescriptor[bool]("KEEP_CONNECTIONS")
+    # Whether a worker wraps subprocess, threading and other modules. See worker/patches.
+    patch_standard_library = _GlobalSettingDescriptor[bool]("PATCH_STANDARD_LIBRARY")
     # The number of seconds that running jobs get to finish after the first SIGTERM.
     shutdown_timeout = _GlobalSettingDescriptor[float]("SHUTDOWN_TIMEOUT")
     # The number of seconds without progress after which a worker counts as stalled.

@@ -2,22 +2,21 @@
 
 import asyncio
 import sys
-from collections.abc import Callable
 from typing import Any
 
 get_running_loop_or_none = asyncio._get_running_loop
 set_running_loop = asyncio._set_running_loop
 
 
-def call_on_playwright_use(callback: Callable[[Any], None]) -> None:
-    """Make each object of Playwright's sync API pass its loop to `callback` when it is used."""
+def get_playwright_base_classes() -> list[type]:
+    """Return the base class of Playwright's sync API, and those of its forks, if imported."""
+    return [
+        module.SyncBase
+        for name, module in sys.modules.copy().items()
+        if name.endswith("._impl._sync_base") and hasattr(module, "SyncBase")
+    ]
 
-    def get_attribute(instance: object, name: str) -> Any:
-        if name != "__class__":  # isinstance() is no use of the object.
-            callback(object.__getattribute__(instance, "__dict__").get("_loop"))
-        return object.__getattribute__(instance, name)
 
-    for name, module in sys.modules.copy().items():
-        # Forks of Playwright differ in the name of their package.
-        if name.endswith("._impl._sync_base") and hasattr(module, "SyncBase"):
-            module.SyncBase.__getattribute__ = get_attribute
+def get_playwright_loop(instance: object) -> Any:
+    """Return the event loop of a Playwright object, without calling its __getattribute__()."""
+    return object.__getattribute__(instance, "__dict__").get("_loop")

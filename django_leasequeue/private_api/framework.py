@@ -1,6 +1,6 @@
 """Access to the internals of signals, requests, routers, handlers, schema editors and asgiref."""
 
-from collections.abc import Callable, MutableMapping
+from collections.abc import MutableMapping
 from concurrent.futures import Executor
 from functools import partial
 from typing import Any
@@ -58,9 +58,9 @@ def get_thread_sensitive_executors() -> MutableMapping[Any, Executor]:
     return executors
 
 
-def wrap_shared_sync_executor(wrap: Callable[[Executor], Any]) -> None:
-    """Wrap the executor that sync_to_async() uses as a last resort, as in asyncio.run()."""
-    SyncToAsync.single_thread_executor = wrap(SyncToAsync.single_thread_executor)
+def get_shared_sync_executor() -> Executor:
+    """Return the executor that sync_to_async() uses as a last resort, as in asyncio.run()."""
+    return SyncToAsync.single_thread_executor
 
 
 def has_applied_migrations(connection: Any, app_label: str) -> bool:

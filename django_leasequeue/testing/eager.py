@@ -27,6 +27,7 @@ from django_leasequeue.testing.run_jobs import (
 )
 from django_leasequeue.testing.transactions import hide_caller_transactions
 from django_leasequeue.worker.connections.job_connections import keep_caller_sessions
+from django_leasequeue.worker.patches.install import install_patches_for_test
 
 # The maximum number of runs in a row that each cause the next one, by a dispatch, a
 # retry or a snooze. Without a limit, a task that reschedules itself would hang the test.
@@ -47,7 +48,7 @@ def run_eagerly(jobs: list[Job], using: str) -> None:
         return
     registry.autodiscover()
     runner = _EagerRunner()
-    with keep_caller_sessions(), hide_caller_transactions():
+    with install_patches_for_test(), keep_caller_sessions(), hide_caller_transactions():
         runner.run((using, job.pk) for job in jobs)
     for job in jobs:
         try:

@@ -52,6 +52,7 @@ from django_leasequeue.testing.transactions import (
 )
 from django_leasequeue.utils.validation import check_boolean
 from django_leasequeue.worker.execution.runs import Run
+from django_leasequeue.worker.patches.install import install_patches_for_test
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.outcome_writes import store_with_writes
 
@@ -231,6 +232,7 @@ class InlineWorker:
             raise AssertionError(f"Job {pk} is not pending, so it can't be run.")
         return job
 
+    @install_patches_for_test()
     def run(self, job: ClaimedJob) -> Outcome | None:
         """Run a claimed job, store its outcome and call its callbacks.
 

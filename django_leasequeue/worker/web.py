@@ -32,6 +32,7 @@ from django_leasequeue.worker.connections.statement_timeout import (
 )
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.patches.programs import warn_if_marks_are_unavailable
 from django_leasequeue.worker.reporting import output
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.reporting.log import OUTCOME_NAME_BY_LABEL, logger
@@ -133,6 +134,7 @@ class _WorkerThread(threading.Thread):
 
     def _run_worker(self) -> None:
         _check_migrations(self.options.database)
+        warn_if_marks_are_unavailable()
         options = record_timed_start(self.options)
         close_thread_connections()
         remaining = self._time_is_up_at - clock.now()

@@ -53,6 +53,9 @@ NAMES_BY_TEST = {
     "test_first_execute_wrapper_is_the_outermost": at(
         CONNECTIONS, "execute_wrappers _execute_with_wrappers"
     ),
+    "test_connect_sets_its_flag_before_it_asks_for_the_parameters": at(
+        CONNECTIONS, "health_check_done"
+    ),
     "test_connect_calls_the_hooks_of_the_instance": {
         **at(CONNECTIONS, "get_new_connection"),
         **at("worker/connections/session_reset.py", "init_connection_state"),
@@ -208,8 +211,8 @@ NAMES_BY_TEST = {
     # The admin
     "test_change_list_calls_its_hooks_and_sets_its_attributes": at(
         ADMIN,
-        """ChangeList get_changelist_instance get_filters_params get_query_string get_results
-        root_queryset filter_params page_num result_list result_count full_result_count
+        """ChangeList get_changelist_instance get_filters get_filters_params get_query_string
+        get_results root_queryset filter_params page_num result_list result_count full_result_count
         multi_page can_show_all ALL_VAR PAGE_VAR SEARCH_VAR IncorrectLookupParameters""",
     ),
     "test_forms_and_paginators_call_their_hooks": at(

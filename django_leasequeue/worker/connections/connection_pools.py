@@ -8,55 +8,12 @@ The pool is shared by all threads, and needs special care for three reasons:
 """
 
 import weakref
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
-import django
-from django.db import connections
-
-from django_leasequeue import clock
 from django_leasequeue.private_api.postgresql import get_owning_pool
 
-# The time of the last checkout of each pooled driver connection.
-_last_checkout_times: weakref.WeakKeyDictionary[Any, float] = (
-    weakref.WeakKeyDictionary()
-)
 #: The pooled connections that have been used since their database session was last reset.
 connections_needing_reset: weakref.WeakSet[Any] = weakref.WeakSet()
-
-
-def enable_pool_health_checks(needs_check: Callable[[float], bool]) -> None:
-    """Make connection pools test possibly dead connections before handing them out.
-
-    `needs_check(since)` decides whether to test a connection, given the time of its
-    last checkout. The test is an empty statement, as with CONN_HEALTH_CHECKS. Pools
-    that are already open are not affected.
-    """
-    for alias, entry in connections.settings.items():
-        pool = entry["OPTIONS"].get("pool")
-        is_postgres = pool and connections[alias].vendor == "postgresql"
-        if not is_postgres or entry["CONN_HEALTH_CHECKS"]:
-            continue
-        if django.VERSION < (6, 1):
-            # Before Django 6.1, the pool options can't contain a custom `check`
-            # function, so test every connection.
-            entry["CONN_HEALTH_CHECKS"] = True
-            continue
-        options = pool if isinstance(pool, dict) else {}
-        check = partial(_check_health_on_checkout, needs_check)
-        entry["OPTIONS"]["pool"] = {"check": check, **options}
-
-
-def _check_health_on_checkout(
-    needs_check: Callable[[float], bool], driver: Any
-) -> None:
-    if needs_check(_last_checkout_times.get(driver, 0)):
-        # Imported here, since psycopg_pool is an optional dependency.
-        from psycopg_pool import ConnectionPool
-
-        ConnectionPool.check_connection(driver)
-    _last_checkout_times[driver] = clock.now()
 
 
 def is_pooled(connection: Any, driver: Any) -> bool:

@@ -48,6 +48,7 @@ CONNECTION_IDLE_SECONDS = 1.0
 # If CONN_MAX_AGE is 0, a busy thread reconnects after this many seconds. That is cheap,
 # and frees the memory that the session has accumulated on the server.
 _MAX_CONNECTION_AGE_SECONDS = 60.0
+_REPLACED_METHODS = {"get_connection_params", "get_new_connection", "close"}
 # The time at which all idle connections were last declared unusable, as after a
 # database outage. Connections that were idle then are not reused.
 _sessions_invalidated_at = -1.0
@@ -99,6 +100,11 @@ class SessionManager:
             connection, "Database", None
         )  # The dummy backend has no driver module.
         self._database_error_classes = (Error, getattr(driver_module, "Error", Error))
+        # The methods that other code has set on this instance.
+        self._previous_methods = {
+            name: vars(connection)[name]
+            for name in vars(connection).keys() & _REPLACED_METHODS
+        }
         self._original_get_new_connection, self._original_close = (
             get_connection_factory(connection),
             connection.close,
@@ -124,6 +130,15 @@ class SessionManager:
         # it has returned a password that isn't in the settings.
         self._attributes_from_params: dict[str, Any] = {}
         self._has_login_token = False
+
+    def uninstall(self) -> None:
+        """Close any idle driver connection, and give the Django connection its methods back."""
+        if self.idle_driver_connection is not None:
+            self.close()
+        attributes = vars(self._connection)
+        for name in ("leasequeue_sessions", *_REPLACED_METHODS):
+            attributes.pop(name, None)
+        attributes.update(self._previous_methods)
 
     def begin_job(self, *, keep: bool) -> None:
         """Save the Django connection's attributes, so that end_job() can restore them.

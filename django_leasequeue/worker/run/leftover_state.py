@@ -9,19 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 from django_leasequeue.private_api.connections import has_had_errors
-from django_leasequeue.private_api.event_loops import (
-    call_on_playwright_use,
-    get_running_loop_or_none,
-    set_running_loop,
-)
+from django_leasequeue.private_api.event_loops import get_running_loop_or_none
 from django_leasequeue.utils.loggers import in_worker_thread
+from django_leasequeue.worker.patches.playwright import hide_running_loop
 
 #: Requests a new process, for the given reason. Only a supervised child sets this.
 replace_process: Callable[[str], None] | None = None
 # The connections of threads that the project has started, as in a ThreadPoolExecutor.
 _project_threads_by_connection: dict[Any, threading.Thread] = {}
-# Its attribute `loops` lists the event loops that were left running in this thread.
-_hidden = threading.local()
 
 
 def track_project_connection(connection: Any) -> None:
@@ -65,55 +60,17 @@ def _may_be_lost(connection: Any) -> bool:
 
 
 def restore_running_loop(previous: asyncio.AbstractEventLoop | None) -> None:
-    """Hide a loop that was left running in this thread, until Playwright needs it again.
-
-    Playwright's sync API suspends its loop between calls, but leaves it marked as
-    running. Queries and asyncio.run() would then fail in the thread's later jobs.
-    """
+    """Hide a loop that was left running in this thread, as Playwright's sync API does."""
     if previous is not None or (loop := get_running_loop_or_none()) is None:
         return
-    set_running_loop(None)
-    if loop not in (loops := _get_hidden_loops()):
-        _hidden.loops = [*loops, loop]
-        call_on_playwright_use(_reveal_loop)
-        if loops and replace_process is not None:
-            # One browser may be kept on purpose, but forgotten ones would pile up.
-            replace_process("several event loops were left running")
-
-
-def _get_hidden_loops() -> list[asyncio.AbstractEventLoop]:
-    return [loop for loop in getattr(_hidden, "loops", ()) if not loop.is_closed()]
-
-
-def _reveal_loop(loop: asyncio.AbstractEventLoop | None) -> None:
-    if get_running_loop_or_none() is None and loop in _get_hidden_loops():
-        set_running_loop(loop)
+    if hide_running_loop(loop) and replace_process is not None:
+        # One browser may be kept on purpose, but forgotten ones would pile up.
+        replace_process("several event loops were left running")
 
 
 def forget_closed_loop() -> None:
-    """Unset this thread's loop if it is closed. See create_loops_on_demand() for older Pythons."""
+    """Unset this thread's loop if it is closed. See patches/event_loops.py for older Pythons."""
     if sys.version_info >= (3, 14):
         with contextlib.suppress(RuntimeError):
             if asyncio.get_event_loop().is_closed():
                 asyncio.set_event_loop(None)
-
-
-def create_loops_on_demand(is_in_job: Callable[[], object]) -> None:
-    """Make asyncio.get_event_loop() give a job an open loop, as it does a new script.
-
-    Creating the loops in advance would cost every thread three file descriptors.
-    """
-    if sys.version_info >= (3, 14):
-        return  # A script gets no loop either.
-    policy = asyncio.get_event_loop_policy()
-    get_loop = policy.get_event_loop
-
-    def get_or_create_loop() -> asyncio.AbstractEventLoop:
-        if is_in_job():
-            with contextlib.suppress(RuntimeError):
-                if not (loop := get_loop()).is_closed():
-                    return loop
-            policy.set_event_loop(policy.new_event_loop())
-        return get_loop()
-
-    policy.get_event_loop = get_or_create_loop  # type: ignore[method-assign]

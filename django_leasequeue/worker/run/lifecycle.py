@@ -17,8 +17,9 @@ from django_leasequeue.tasks.values.arguments import (
 )
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.interruption.program_marks import set_thread_owner
 from django_leasequeue.worker.interruption.programs import has_running_programs
+from django_leasequeue.worker.patches.programs import set_thread_owner
+from django_leasequeue.worker.patches.scope import keep_patches
 from django_leasequeue.worker.run import leftover_state
 from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.run.middleware import get_middleware_stack
@@ -50,10 +51,13 @@ class RunLifecycle:
         self.job, self.context, self.task, self.function = job, context, task, function
         self.middleware = get_middleware_stack(job, context)
         self._logging = LoggingForJob(job)
+        # A run that was abandoned at a shutdown outlives its worker.
+        self._patches = keep_patches()
 
     def __enter__(self) -> None:
         """Begin the run, before job_started and the middleware."""
         self._logging.__enter__()
+        self._patches.__enter__()
 
     def before_task(self) -> None:
         """Prepare the task's thread or coroutine, inside the middleware and any transaction."""
@@ -133,6 +137,7 @@ class RunLifecycle:
 
     def __exit__(self, *_: object) -> None:
         """End the run, after the middleware and the commit of an atomic task."""
+        self._patches.__exit__(None, None, None)
         self._logging.__exit__()
         self.context.limit.end()
 

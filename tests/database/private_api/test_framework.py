@@ -15,7 +15,6 @@ from unittest import mock
 import django
 import pytest
 from asgiref.sync import (
-    SyncToAsync,
     ThreadSensitiveContext,
     async_to_sync,
     sync_to_async,
@@ -113,9 +112,9 @@ def test_sync_to_async_uses_the_executor_of_its_context():
 
 
 def test_sync_to_async_falls_back_to_the_shared_executor(monkeypatch):
-    monkeypatch.setattr(SyncToAsync, "single_thread_executor", None)
     with ThreadPoolExecutor(1, "chosen") as executor:
-        framework.wrap_shared_sync_executor(lambda shared: executor)
+        shared = framework.get_shared_sync_executor()
+        monkeypatch.setitem(vars(shared), "submit", executor.submit)
         thread = asyncio.run(sync_to_async(threading.current_thread)())
     assert thread.name.startswith("chosen")
 

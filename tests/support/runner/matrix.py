@@ -169,8 +169,10 @@ DATABASE_SPECIFIC_TESTS = _test_paths(
     "worker/connections/session_reset",
     "worker/connections/shared_connections",
     "worker/connections/statement_cancel",
+    "worker/connections/tenants",
     "worker/execution/outcome_writer",
     "worker/interruption/interruptible",
+    "worker/patches/install",
     "worker/run/atomic",
     "worker/run/leftover_state",
     "worker/supervisor/lease_keeper",
@@ -267,7 +269,7 @@ DJANGO_SPECIFIC_TESTS = _test_paths(
 PYTHON_SPECIFIC_TESTS = [
     *_test_paths("concurrency", "db/sqlite", "worker/workers"),
     *_test_paths("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
-    *_test_paths("crash", "frozen", "halts", "poison", "task_signals"),
+    *_test_paths("crash", "frozen", "halts", "patches", "poison", "task_signals"),
     "tests/concurrency/jobs/dispatch/test_dedup.py",
     "tests/concurrency/jobs/leases",
 ]

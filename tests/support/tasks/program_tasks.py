@@ -22,6 +22,7 @@ KINDS = (
     "stubborn",
     "orphan",
     "bare",
+    "preexec_fn",
     "system",
     "thread",
     "pool",
@@ -65,6 +66,7 @@ def start_every_kind(directory):
     _start(f"trap '' TERM; {_command(directory, 'stubborn')} wait")
     _start(_command(directory, "orphan"), env={}, start_new_session=True)
     _start(f"echo $$ > {directory}/bare; exec env -i sleep 300")
+    _start(_command(directory, "preexec_fn"), preexec_fn=os.getpid)
     os.system(_command(directory, "system"))
     thread = threading.Thread(target=_start, args=[_command(directory, "thread")])
     thread.start()
@@ -244,3 +246,36 @@ def hold_the_gil():
         _has_outcome.wait()
     finally:
         ctypes.PyDLL(None).sleep(300)
+
+
+@task
+def fork_beside_library_lock():
+    """Fork while another thread calls Popen(), with fork hooks like those of loguru."""
+    lock, has_lock, forker = threading.Lock(), threading.Event(), threading.get_ident()
+
+    def acquire():
+        lock.acquire()
+        if threading.get_ident() == forker:
+            has_lock.set()
+            _is_in_popen.wait()
+
+    def start_program():
+        has_lock.wait()
+        _is_forking.set()
+        options = {"stdin": subprocess.DEVNULL, "preexec_fn": os.setsid}
+        return subprocess.run([_PathThatWaitsForFork()], **options).returncode
+
+    os.register_at_fork(
+        before=acquire, after_in_parent=lock.release, after_in_child=lock.release
+    )
+    with ThreadPoolExecutor(1) as pool:
+        status = pool.submit(start_program)
+        process = multiprocessing.get_context("fork").Process(target=os.getpid)
+        process.start()
+        process.join()
+        return status.result()
+
+
+@task
+def run_command(command):
+    os.system(command)

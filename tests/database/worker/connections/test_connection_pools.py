@@ -10,7 +10,6 @@ from django.db import connection, connections
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
-from django_leasequeue.worker.connections import job_connections as connections_module
 from django_leasequeue.worker.connections import (
     session_reset,
     sessions,
@@ -22,6 +21,7 @@ from django_leasequeue.worker.connections.job_connections import (
     enable_connection_reuse,
 )
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from django_leasequeue.worker.patches.install import install_patches
 from tests import tasks
 from tests.support.helpers import together
 
@@ -44,13 +44,15 @@ def require_psycopg_pool():
 @pytest.fixture
 def pooled():
     """Configure a pool of one connection, and close the pool after the test."""
-    connections_module.install_connection_hooks.cache_clear()
     db_settings = connections["default"].settings_dict
     db_settings = {
         **db_settings,
         "OPTIONS": {"pool": {"min_size": 1, "max_size": 1, "timeout": 60}},
     }
-    with mock.patch.dict(connections.settings, {"default": db_settings}):
+    with (
+        mock.patch.dict(connections.settings, {"default": db_settings}),
+        install_patches(),
+    ):
         yield
         call_in_thread(lambda: connections["default"].close_pool())
 

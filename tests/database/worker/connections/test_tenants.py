@@ -11,6 +11,7 @@ from django.db import connection, connections
 
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool
+from django_leasequeue.worker.patches.install import install_patches
 from django_leasequeue.worker.run import runner
 from tests.database.worker.connections.test_session_reset import (
     VENDOR,
@@ -100,7 +101,8 @@ def run_sync(function):
 
 
 def run_in_asyncio_run(function):
-    return run_sync(lambda tenant: asyncio.run(sync_to_async(function)(tenant)))
+    with install_patches():
+        return run_sync(lambda tenant: asyncio.run(sync_to_async(function)(tenant)))
 
 
 def run_async(function):

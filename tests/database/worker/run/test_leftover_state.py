@@ -16,6 +16,7 @@ from django.db import connection, connections, transaction
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
+from django_leasequeue.worker.patches.install import install_patches
 from django_leasequeue.worker.run import callbacks, leftover_state
 from tests.database.worker.connections.test_job_connections import (
     end,
@@ -38,6 +39,12 @@ pytestmark = pytest.mark.django_db(transaction=True)
 needs_server = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="SQLite has no server"
 )
+
+
+@pytest.fixture(autouse=True)
+def patches():
+    with install_patches():
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -1,11 +1,11 @@
-"""connection_pools: this version of Django accepts the options that it gives to a pool."""
+"""pools: this version of Django accepts the options that it gives to a pool."""
 
 from unittest import mock
 
 import pytest
 from django.db import connections
 
-from django_leasequeue.worker.connections import connection_pools
+from django_leasequeue.worker.patches.install import install_patches
 
 
 @pytest.mark.parametrize("pool", [True, {"max_size": 8}])
@@ -20,10 +20,12 @@ def test_pool_is_created_with_a_connection_check(pool):
         "OPTIONS": {"pool": pool},
     }
     with mock.patch.dict(connections.settings, {"pooled": database_settings}):
-        connection_pools.enable_pool_health_checks(lambda since: True)
         pooled = connections["pooled"]
         try:
-            assert pooled.pool._check is not None
+            with install_patches():
+                assert pooled.pool._check is not None
         finally:
             pooled._connection_pools.pop("pooled", None)
             del connections["pooled"]
+    assert database_settings["OPTIONS"] == {"pool": pool}
+    assert database_settings["CONN_HEALTH_CHECKS"] is False
