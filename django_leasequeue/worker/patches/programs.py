@@ -38,9 +38,7 @@ _jobs_by_input_pipe = weakref.WeakKeyDictionary[Any, weakref.ref[ClaimedJob]]()
 
 def install() -> None:
     """Mark the processes that jobs start."""
-    if sys.platform != "linux" or not hasattr(os, "register_at_fork"):
-        return
-    if not conf.patch_standard_library:
+    if not (_is_supported() and conf.patch_standard_library):
         return
     _wrap_method(subprocess.Popen, "__init__", _open_subprocess)
     _wrap_method(BaseProcess, "start", _start_process)
@@ -52,6 +50,10 @@ def install() -> None:
     if inspect.unwrap(os.system) is sys.modules["posix"].system:
         scope.wrap(os, "system", _run_shell_command)
     _register_fork_hooks()
+
+
+def _is_supported() -> bool:
+    return sys.platform == "linux" and hasattr(os, "register_at_fork")
 
 
 def _wrap_method(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
@@ -78,14 +80,14 @@ def warn_if_marks_are_unavailable() -> None:
     if not conf.patch_standard_library:
         return
     with _start_lock:
-        can_set_marks = set_mark(os.getpid(), read_mark(os.getpid()))
-    if not can_set_marks:
-        # The manual promises marks only on Linux.
-        log = logger.warning if sys.platform == "linux" else logger.info
-        log(
-            "This system doesn't let the worker mark the programs that tasks start, so "
-            "they keep running when their job is interrupted."
-        )
+        if _is_supported() and set_mark(os.getpid(), read_mark(os.getpid())):
+            return
+    # On macOS and Windows this is expected.
+    log = logger.warning if _is_supported() else logger.info
+    log(
+        "This system doesn't let the worker mark the programs that tasks start, so they "
+        "keep running when their job is interrupted."
+    )
 
 
 # Starting a process.

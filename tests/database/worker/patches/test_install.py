@@ -79,16 +79,21 @@ def test_fork_and_preexec_fn_do_not_deadlock_beside_a_library_lock(worker_proces
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="The policy isn't patched")
-@pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-def test_task_module_may_set_a_policy_and_import_system(worker_process, tmp_path, mode):
+@pytest.mark.parametrize("command", ["runjobs", "shell"])
+def test_task_module_may_set_a_policy_and_import_system(
+    worker_process, tmp_path, command
+):
     module = "tests.support.tasks.loop_policy_tasks"
     limits = tmp_path / "limits"
     # Importing the module would set the policy of this process.
-    JobFactory(task=f"{module}.read_mark_in_loop", args=[str(limits)])
-    worker = worker_process("--drain", mode, settings={"TASK_MODULES": [module]})
-    assert worker.wait() == 0, worker.output
-    # With --in-process, the command has imported the tasks before the worker starts.
-    assert limits.read_text().split()[3].isdigit() == (mode == "--processes=1")
+    job = JobFactory(task=f"{module}.read_mark_in_loop", args=[str(limits)])
+    code = f"from django_leasequeue import run_job; run_job({job.pk})"
+    arguments = ["--drain"] if command == "runjobs" else ["-c", code]
+    process = worker_process(
+        *arguments, command=command, settings={"TASK_MODULES": [module]}
+    )
+    assert process.wait() == 0, process.output
+    assert limits.read_text().split()[3].isdigit()
 
 
 @pytest.mark.parametrize(
