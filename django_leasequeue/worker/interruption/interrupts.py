@@ -28,7 +28,8 @@ _LOG_FORMATTING_MODULES = (
 )
 
 # This C function makes another thread raise an exception class as soon as it runs Python code.
-_raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+# Attribute access would return an object whose argtypes other libraries share.
+_raise_in_thread = ctypes.pythonapi["PyThreadState_SetAsyncExc"]
 _raise_in_thread.argtypes = (ctypes.c_ulong, ctypes.py_object)
 _raise_in_thread.restype = ctypes.c_int
 
