@@ -110,7 +110,7 @@ def test_later_release_applies_after_a_data_migration(project):
 
 
 class TestOrder:
-    """Django's order is changed only while a `migrate` needs it."""
+    """Django's order is changed only while `migrate` runs."""
 
     @pytest.fixture(autouse=True)
     def steps(self, project, latest, monkeypatch):
@@ -142,15 +142,6 @@ class TestOrder:
     def test_order_is_restored(self, options):
         migrate(*options)
         assert self.is_unchanged()
-
-    def test_order_is_left_alone_if_it_does_not_matter(self, project):
-        seen = []
-        look = migrations.RunPython(lambda *_: seen.append(self.is_unchanged()))
-        project[FUTURE][1].append(look)
-        project[EXPORT][1].append(look)
-        migrate("leasequeue")
-        migrate()
-        assert seen == [True, True]
 
     def test_reversed_migration_gets_the_same_models(self, project):
         seen = []
