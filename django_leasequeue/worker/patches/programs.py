@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from multiprocessing.process import BaseProcess
 from typing import Any
@@ -33,6 +33,9 @@ _OWNER = "_leasequeue_job"
 # Held during Popen() and os.fork(). A process that started during another job's Popen()
 # would inherit that job's mark. A fork would also keep its pipes open, and so hang it.
 _start_lock = threading.RLock()
+# Keeps multiprocessing from forking during a Popen() with preexec_fn, which can't hold
+# _start_lock. No fork hook takes this lock, so it always precedes the locks of libraries.
+_preexec_lock = threading.RLock()
 _jobs_by_input_pipe = weakref.WeakKeyDictionary[Any, weakref.ref[ClaimedJob]]()
 
 
@@ -109,9 +112,9 @@ def _refuse_abandoned_run() -> None:
 
 def _open_subprocess(init: Any, process: Any, /, *args: Any, **kwargs: Any) -> None:
     _refuse_abandoned_run()
-    # With preexec_fn, Python calls the fork hooks, which take the lock and set the mark.
-    # Taking the lock before the hooks of libraries such as loguru could deadlock.
-    with nullcontext() if kwargs.get("preexec_fn") else _lend_mark():
+    # With preexec_fn, Python calls the fork hooks, which take _start_lock and set the mark.
+    # Taking that lock before the hooks of libraries such as loguru could deadlock.
+    with _preexec_lock if kwargs.get("preexec_fn") else _lend_mark():
         init(process, *args, **kwargs)
         if (pipe := getattr(process, "stdin", None)) and (job := _get_job()):
             _jobs_by_input_pipe[pipe] = weakref.ref(job)
@@ -142,14 +145,17 @@ def _run_shell_command(system: Any, command: Any) -> Any:
 
 
 def _start_process(start: Any, process: Any) -> None:
+    with _preexec_lock:
+        start(process)
     # Mark it afterwards, because start() may also launch the fork server and the
     # resource tracker, which all jobs share.
-    start(process)
     with _start_lock:
         set_mark(process.pid, _use_mark() or read_mark(os.getpid()))
 
 
 def _set_up_fork() -> None:
+    global _preexec_lock
+    _preexec_lock = threading.RLock()  # Nothing would release the inherited one.
     set_mark(os.getpid(), _use_mark())
     # Another job's program would wait for the end of its input until this process exits.
     for pipe, owner in _jobs_by_input_pipe.items():

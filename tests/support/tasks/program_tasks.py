@@ -6,6 +6,7 @@ import ctypes
 import multiprocessing
 import os
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -270,10 +271,38 @@ def fork_beside_library_lock():
     )
     with ThreadPoolExecutor(1) as pool:
         status = pool.submit(start_program)
-        process = multiprocessing.get_context("fork").Process(target=os.getpid)
-        process.start()
-        process.join()
+        if (pid := os.fork()) == 0:
+            os._exit(0)
+        os.waitpid(pid, 0)
         return status.result()
+
+
+@task
+def fork_during_popen_with_preexec_fn():
+    """Start a lasting fork while another thread's Popen() has its pipes open."""
+    forker = threading.get_ident()
+    process = multiprocessing.get_context("fork").Process(
+        target=time.sleep, args=[300], daemon=True
+    )
+
+    class PathThatWaits:
+        def __fspath__(self):
+            _is_in_popen.set()
+            eventually(lambda: _has_forked.is_set() or is_waiting_for_lock())
+            return "/bin/true"
+
+    def is_waiting_for_lock():
+        return sys._current_frames()[forker].f_code.co_name == "_start_process"
+
+    with ThreadPoolExecutor(1) as pool:
+        options = {"stdout": subprocess.PIPE, "preexec_fn": os.setsid}
+        program = pool.submit(subprocess.run, [PathThatWaits()], **options)
+        _is_in_popen.wait()
+        process.start()
+        _has_forked.set()
+        status = program.result().returncode
+    process.kill()
+    return status
 
 
 @task

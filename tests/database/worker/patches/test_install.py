@@ -1,5 +1,6 @@
 """Tests for when the patches apply. tests/crash/test_patches.py checks which ones exist."""
 
+import ctypes
 import os
 import subprocess
 import sys
@@ -56,6 +57,13 @@ def test_mock_of_a_method_is_not_wrapped():
         assert subprocess.Popen.__init__ is init
 
 
+def test_other_libraries_can_still_interrupt_threads():
+    run_job(program_tasks.run_command.dispatch("true").job.pk)
+    # func_timeout makes this call. No thread has the id 0.
+    thread_id, error = ctypes.c_long(0), ctypes.py_object(LookupError)
+    assert ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, error) == 0
+
+
 def test_run_that_outlives_its_worker_keeps_the_patches():
     original = threading.Thread.start
     with ExitStack() as worker:
@@ -69,8 +77,11 @@ def test_run_that_outlives_its_worker_keeps_the_patches():
     assert threading.Thread.start is original
 
 
-def test_fork_and_preexec_fn_do_not_deadlock_beside_a_library_lock(worker_process):
-    job, _ = program_tasks.fork_beside_library_lock.dispatch()
+@pytest.mark.parametrize(
+    "task", ["fork_beside_library_lock", "fork_during_popen_with_preexec_fn"]
+)
+def test_fork_does_not_hang_a_popen_with_preexec_fn(worker_process, task):
+    job, _ = getattr(program_tasks, task).dispatch()
     worker = worker_process("--drain", settings=program_tasks.SETTINGS)
     assert (
         eventually(Job.objects.filter(pk=job.pk, status="succeeded").first).result == 0
