@@ -418,11 +418,14 @@ def test_interrupt_at_the_deadline_never_reaches_later_code(
     deadlines, frequent_thread_switches
 ):
     """The calls end at, just before and just after their deadlines."""
-    interrupt_count, seen = 0, [0]
+    interrupt_count, seen, latency = 0, [0], 0.0
     for number in range(3000):
         deadline = clock.now() + 0.0003
-        until = deadline + (number % 40 - 20) * 5e-6
-        interrupt_count += is_interrupted(deadlines, deadline, until)
+        until = deadline + latency + (number % 40 - 20) * 5e-6
+        was_interrupted = is_interrupted(deadlines, deadline, until)
+        interrupt_count += was_interrupted
+        # Follow the time that the deadline's thread needs to wake up on this machine.
+        latency += -5e-6 if was_interrupted else 5e-6
         work(seen)
     assert len(seen) == 1
     # Both outcomes must have occurred, or the race wasn't exercised.
