@@ -272,7 +272,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         is skipped, so is B.
 
         `outdated` is whether to include jobs that expired or were replaced by a newer job.
-        By default they are retried after a RuntimeWarning. So are succeeded jobs, unless
+        By default they are retried after a LeaseQueueWarning. So are succeeded jobs, unless
         the filter names their status. A job that is selected by its id causes a warning only
         if it loses steps or its wait for a group. `warn=False` turns all warnings off.
 
@@ -329,7 +329,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         With `keep_steps=True`, the jobs continue where they failed: they keep their
         steps, loop positions, signals, progress and idempotency keys. Otherwise they
         start over. If that discards steps and `keep_steps` wasn't given, a
-        RuntimeWarning is issued before anything changes.
+        LeaseQueueWarning is issued before anything changes.
 
         Returns a ResumeResult that lists the retried jobs, and those that stay failed
         or cancelled by reason. Commits as retry() does. Available only on a queryset.
@@ -401,7 +401,7 @@ class JobQuerySet(WorkerQuerySetMethods):
 
         - `delay` counts from now, so 0 makes a job due.
         - `args` and `kwargs` are replaced together. If you pass only one, the other
-          becomes empty, with a RuntimeWarning if a value is lost. A job that has completed
+          becomes empty, with a LeaseQueueWarning if a value is lost. A job that has completed
           steps then starts over.
         - A job is skipped if another job in the new `queue` holds the same dedup id.
         - `limits="update"` applies the current concurrency keys and rates of each job's
@@ -409,7 +409,7 @@ class JobQuerySet(WorkerQuerySetMethods):
 
         A job that is postponed beyond its expiry never runs. `let_expire=True` allows
         that, and False raises ValueError. The default is to raise if the queryset selects
-        a single job by its id, and otherwise to issue a RuntimeWarning.
+        a single job by its id, and otherwise to issue a LeaseQueueWarning.
 
         Returns a ChangeResult that lists the changed jobs, and the skipped ones by
         reason. Raises the same errors as dispatch(), before anything is written.
