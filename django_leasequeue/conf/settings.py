@@ -368,6 +368,7 @@ SETTINGS: dict[str, Setting] = {
     # takes longer than most jobs do. Turn this off if tasks leave session state behind
     # that worker/connections/session_reset.py doesn't reset.
     "KEEP_CONNECTIONS": BooleanSetting(True),
+    # This is on by default, because a worker can't end a run's programs without the patches.
     "PATCH_STANDARD_LIBRARY": BooleanSetting(True),
     # Kubernetes and Heroku kill a process 30 s after SIGTERM. The default leaves the
     # worker 5 s to return its unfinished jobs to the queue.

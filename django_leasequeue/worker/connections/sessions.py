@@ -251,8 +251,8 @@ class SessionManager:
         connection, attributes = self._connection, vars(self._connection)
         if connection.settings_dict["CONN_MAX_AGE"] == 0:
             return self._original_get_params()
-        # As in Django, a persistent connection needs no new token. Other callers than
-        # connect() open their own connection, so they do.
+        # As in Django, a persistent connection needs no new token. Any caller but
+        # connect() opens its own connection, and so needs a valid token.
         if (
             self._has_login_token
             and self.idle_driver_connection is not None

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django_leasequeue.worker.connections.job_connections import (
-    borrow_thread_connections,
+    restore_connections_on_exit,
 )
 from django_leasequeue.worker.patches import event_loops, pools, programs, scope
 
@@ -21,7 +21,8 @@ def install_patches() -> Iterator[None]:
 
 @contextmanager
 def install_patches_for_test() -> Iterator[None]:
-    """Patch the process for jobs that run in the caller's thread, and can't be interrupted."""
-    with scope.keep_patches(), borrow_thread_connections():
+    """Patch the process for the test helpers, which run jobs in the caller's thread."""
+    # Nothing interrupts these jobs, so their programs need no marks.
+    with scope.keep_patches(), restore_connections_on_exit():
         event_loops.install()
         yield

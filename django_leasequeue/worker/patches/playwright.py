@@ -21,7 +21,7 @@ _hidden = threading.local()
 
 
 def hide_running_loop(loop: AbstractEventLoop) -> bool:
-    """Hide this thread's running loop, and return whether it adds to other hidden loops."""
+    """Hide this thread's running loop, and return whether it is new and not the only one."""
     set_running_loop(None)
     if loop in (loops := _get_hidden_loops()):
         return False
@@ -42,7 +42,7 @@ def _get_hidden_loops() -> list[AbstractEventLoop]:
 
 
 def _reveal_loop(get_attribute: Any, instance: object, name: str) -> Any:
-    # isinstance() reads __class__, which is no use of the object.
+    # isinstance() reads __class__, which must not count as using the object.
     if name != "__class__" and get_running_loop_or_none() is None:
         loop = get_playwright_loop(instance)
         if loop in _get_hidden_loops():

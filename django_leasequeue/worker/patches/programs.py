@@ -114,14 +114,14 @@ def _open_subprocess(init: Any, process: Any, /, *args: Any, **kwargs: Any) -> N
     _refuse_abandoned_run()
     # With preexec_fn, Python calls the fork hooks, which take _start_lock and set the mark.
     # Taking that lock before the hooks of libraries such as loguru could deadlock.
-    with _preexec_lock if kwargs.get("preexec_fn") else _lend_mark():
+    with _preexec_lock if kwargs.get("preexec_fn") else _temporary_mark():
         init(process, *args, **kwargs)
         if (pipe := getattr(process, "stdin", None)) and (job := _get_job()):
             _jobs_by_input_pipe[pipe] = weakref.ref(job)
 
 
 @contextmanager
-def _lend_mark() -> Iterator[None]:
+def _temporary_mark() -> Iterator[None]:
     """Give this process the current job's mark, for a new program to inherit.
 
     Marking the program afterwards would miss the commands that a shell starts at once.

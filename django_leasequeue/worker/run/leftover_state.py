@@ -60,7 +60,7 @@ def _may_be_lost(connection: Any) -> bool:
 
 
 def restore_running_loop(previous: asyncio.AbstractEventLoop | None) -> None:
-    """Hide a loop that was left running in this thread, as Playwright's sync API does."""
+    """Hide a loop that a job has left running in this thread. See patches/playwright.py."""
     if previous is not None or (loop := get_running_loop_or_none()) is None:
         return
     if hide_running_loop(loop) and replace_process is not None:
