@@ -33,6 +33,24 @@ DB_MARKS_BY_DIRECTORY = {
     # The HTTP server's threads can only see committed data.
     "browser": pytest.mark.django_db(transaction=True),
 }
+# The tests of real workers in these directories are repeated with PRELOAD. A repetition
+# is a slow test, except in the listed files.
+PRELOADED_DIRECTORIES = {"crash", "celery"}
+PRELOADED_BY_DEFAULT = {"crash/test_half_open.py", "crash/test_sigkill.py"}
+
+
+def pytest_generate_tests(metafunc):
+    path = metafunc.definition.path.relative_to(TESTS)
+    if (
+        "preload" in metafunc.fixturenames
+        and path.parts[0] in PRELOADED_DIRECTORIES
+        and not hasattr(metafunc.module, "preload")
+    ):
+        marks = [] if path.as_posix() in PRELOADED_BY_DEFAULT else [pytest.mark.slow]
+        default = pytest.param(False, id=pytest.HIDDEN_PARAM)
+        metafunc.parametrize(
+            "preload", [default, pytest.param(True, id="preload", marks=marks)]
+        )
 
 
 # This must run before pytest-django orders the tests by their marks.
@@ -130,7 +148,13 @@ def reset_process_replacement():
 
 
 @pytest.fixture
-def worker_process(tmp_path):
+def preload():
+    """Whether worker_process turns on PRELOAD. A module may override this fixture."""
+    return False
+
+
+@pytest.fixture
+def worker_process(tmp_path, preload):
     """Yield a function that starts a process: `worker_process("--drain", settings={"LEASE": 5})`.
 
     The process runs `runjobs` unless `command` names another management command.
@@ -143,6 +167,8 @@ def worker_process(tmp_path):
     def start(*arguments, command="runjobs", settings=None, env=None):
         log = tmp_path / f"process-{len(started)}.log"
         env = {token_guard.ENABLE_VARIABLE: "1", **(env or {})}
+        if preload:
+            settings = {"PRELOAD": True, **(settings or {})}
         process = WorkerProcess([command, *map(str, arguments)], log, settings, env)
         started.append(process)
         return process
@@ -153,6 +179,8 @@ def worker_process(tmp_path):
     for process in started:
         print(f"--- process {process.pid} printed:\n{process.output}")
         assert token_guard.VIOLATION_MESSAGE not in process.output
+        if preload and "Starting the worker with" in process.output:
+            assert process.fork_server or "'PRELOAD'] is ignored" in process.output
 
 
 @pytest.fixture

@@ -102,6 +102,8 @@ class Conf:
     async_tasks = _GlobalSettingDescriptor[int]("ASYNC_TASKS")
     # Whether a process may claim jobs in advance, and before its last outcomes are stored.
     prefetch = _GlobalSettingDescriptor[bool]("PREFETCH")
+    # Whether a worker loads the project once and forks its child processes.
+    preload = _GlobalSettingDescriptor[bool]("PRELOAD")
     # Whether a child process with one thread runs sync tasks in its main thread.
     main_thread = _GlobalSettingDescriptor[bool]("MAIN_THREAD")
     # Whether a thread keeps its database connections open between consecutive jobs,

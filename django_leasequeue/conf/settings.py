@@ -361,6 +361,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     # Prefetching is the default, because it lets quick jobs share claims and commits.
     "PREFETCH": BooleanSetting(True),
+    # This is off by default, because a project may not be safe to fork.
+    "PRELOAD": BooleanSetting(False),
     # This is off by default, because the main thread also receives the signals that are
     # sent to the process, and those can make a task's C call fail with EINTR.
     "MAIN_THREAD": BooleanSetting(False),

@@ -144,7 +144,7 @@ def exit_worker(status: int) -> NoReturn:
     """Exit the worker process without joining its threads, after briefly flushing its output."""
     try:
         output.flush_at_exit()
-        output.call_with_exit_timeout(_flush_streams)
+        output.call_with_exit_timeout(flush_streams)
         output.shut_down_logging()
     finally:
         os._exit(status)
@@ -152,11 +152,12 @@ def exit_worker(status: int) -> NoReturn:
 
 def exit_forked_process(status: int) -> NoReturn:
     """Exit a forked process immediately, flushing only stdout and stderr."""
-    _flush_streams()
+    flush_streams()
     os._exit(status)
 
 
-def _flush_streams() -> None:
+def flush_streams() -> None:
+    """Flush stdout and stderr, ignoring errors."""
     for stream in (sys.stdout, sys.stderr):
         # The stream may be missing, closed or a broken pipe.
         with contextlib.suppress(Exception):

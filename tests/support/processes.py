@@ -119,12 +119,21 @@ class WorkerProcess:
     def is_running(self):
         return self.process.poll() is None
 
+    @property
+    def fork_server(self):
+        """The pid of the fork server, or None if the worker hasn't started one."""
+        match = re.search(r"in the fork server, process (\d+)", self.output)
+        return match and int(match[1])
+
     def children(self):
-        """Return the pids of the child processes that are still running."""
+        """Return the pids of the running child processes, whoever has started them."""
+        parents = {self.pid, self.fork_server}
         return sorted(
-            int(path.parent.name)
+            pid
             for path, (state, parent, _) in _read_proc_stats("[0-9]*/stat")
-            if parent == str(self.pid) and state != "Z"
+            if int(parent) in parents
+            and state != "Z"
+            and (pid := int(path.parent.name)) not in parents
         )
 
     def all_pids(self):

@@ -225,14 +225,8 @@ def _get_original_arguments(names: set[str]) -> list[str]:
     return sys.argv[1:]
 
 
-def main() -> None:
-    """Set up the project, run jobs until asked to stop, and exit with status 0."""
-    pid, bootstrap = os.getpid(), ChildBootstrap.from_environment()
-    bootstrap.configure_process()
-    # Suspend garbage collection during imports. The objects they create are permanent,
-    # and scanning them repeatedly takes a fifth of the startup time.
-    bootstrap.thresholds = gc.get_threshold()
-    gc.set_threshold(_GC_SUSPENDED_THRESHOLD)
+def set_up_signals() -> list[int]:
+    """Unblock the stop signals, and return a list that collects the SIGTERMs from now on."""
     # Ignore Ctrl-C and terminal hangups. They are sent to the whole process group, but
     # only the supervisor should react. Use SIG_IGN rather than a handler, so that
     # subprocesses started by tasks ignore them too. Neither signal can arrive before
@@ -242,6 +236,18 @@ def main() -> None:
     early_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STARTUP_BLOCKED_SIGNALS)
+    return early_signals
+
+
+def main() -> None:
+    """Set up the project, run jobs until asked to stop, and exit with status 0."""
+    pid, bootstrap = os.getpid(), ChildBootstrap.from_environment()
+    bootstrap.configure_process()
+    # Suspend garbage collection during imports. The objects they create are permanent,
+    # and scanning them repeatedly takes a fifth of the startup time.
+    bootstrap.thresholds = gc.get_threshold()
+    gc.set_threshold(_GC_SUSPENDED_THRESHOLD)
+    early_signals = set_up_signals()
 
     def run_worker_child(failure: BaseException | None) -> None:
         from django_leasequeue.worker.child import process

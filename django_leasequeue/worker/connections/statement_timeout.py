@@ -56,7 +56,8 @@ _connection_timeouts: weakref.WeakKeyDictionary[Any, float] = (
     weakref.WeakKeyDictionary()
 )
 _lock = threading.Lock()
-_watchdog_started = _watchdog_should_exit = False
+_watchdog: threading.Thread | None = None
+_watchdog_should_exit = False
 
 
 class StatementTimeout:
@@ -242,29 +243,37 @@ def _set_session_timeouts(connection: Any, **_: Any) -> None:
 
 def _start_watchdog() -> None:
     """Start the watchdog thread unless it is running. The caller must hold the lock."""
-    global _watchdog_started
-    if not _watchdog_started:
+    global _watchdog
+    if _watchdog is None:
         name = "leasequeue-watchdog"
-        threading.Thread(target=_abort_overdue_calls, name=name, daemon=True).start()
-        _watchdog_started = True
+        thread = threading.Thread(target=_abort_overdue_calls, name=name, daemon=True)
+        thread.start()
+        _watchdog = thread
 
 
 def stop_watchdog_when_idle() -> None:
     """Let the watchdog thread exit once no call is in progress. A later call restarts it."""
     global _watchdog_should_exit
     with _lock:
-        _watchdog_should_exit = _watchdog_started
+        _watchdog_should_exit = _watchdog is not None
+
+
+def stop_watchdog() -> None:
+    """End the watchdog thread before a fork. Otherwise the new process wouldn't start its own."""
+    if (thread := _watchdog) is not None:
+        stop_watchdog_when_idle()
+        thread.join()
 
 
 def _abort_overdue_calls() -> None:
-    global _watchdog_started, _watchdog_should_exit
+    global _watchdog, _watchdog_should_exit
     pause = threading.Event()
     while True:
         pause.wait(_WATCHDOG_INTERVAL_SECONDS)
         now = clock.now()
         with _lock:
             if _watchdog_should_exit and not _active_database_calls:
-                _watchdog_started = _watchdog_should_exit = False
+                _watchdog, _watchdog_should_exit = None, False
                 return
             overdue = [
                 key

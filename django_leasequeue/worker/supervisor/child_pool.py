@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from django_leasequeue import clock
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.preload.client import ForkClient
 from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 
@@ -180,8 +181,12 @@ class ChildPool:
     """
 
     def __init__(
-        self, options: WorkerOptions, on_exit: Callable[[ChildProcess], None]
+        self,
+        options: WorkerOptions,
+        on_exit: Callable[[ChildProcess], None],
+        fork_client: ForkClient | None = None,
     ) -> None:
+        self._fork_client = fork_client
         self._options, self._on_child_exit = options, on_exit
         quotas = split_job_quota(options.stop_after, options.processes)
         self._slots = [ChildSlot(n, quota) for n, quota in enumerate(quotas, 1)]
@@ -319,7 +324,9 @@ class ChildPool:
         slot.has_due_isolated_jobs = False
         try:
             options = slot.build_child_options(self._options)
-            child = ChildProcess(slot.number, options, self._on_child_exit)
+            child = ChildProcess(
+                slot.number, options, self._on_child_exit, self._fork_client
+            )
         except (OSError, RuntimeError) as error:
             slot.next_child_start_at = clock.now() + slot.record_failed_start()
             logger.error("Could not start child %s: %s", slot.number, error)

@@ -30,6 +30,7 @@ from django_leasequeue.worker.messages import (
     WatchdogFile,
 )
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.preload.client import ForkClient, ForkedProcess
 from django_leasequeue.worker.reporting.log import logger, plural
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.stack_dumps import dump_task_stacks
@@ -55,6 +56,7 @@ class ChildProcess:
         number: int,
         options: WorkerOptions,
         on_exit: Callable[["ChildProcess"], None],
+        fork_client: ForkClient | None = None,
     ) -> None:
         self.slot_number = number
         self.started_at = clock.now()
@@ -92,7 +94,7 @@ class ChildProcess:
         self.unstored_timeouts: dict[tuple[UUID, int], TimedOutRun] = {}
         # The report about the child's stalled threads, once check_for_stall() has found any.
         self.stall_report: StallReport | None = None
-        self._process = self._spawn(number, options)
+        self._process = self._spawn(number, options, fork_client)
         # reap_orphans() recognizes the child's descendants by this mark.
         set_mark(self.pid, self.pid)
         self._stall_monitor = StallMonitor(
@@ -294,8 +296,10 @@ class ChildProcess:
     def crash_reason(self) -> str | None:
         """How the child crashed, e.g. "killed by SIGKILL", or None if its exit was intended."""
         code = self._process.returncode
-        if self.was_killed or (self.is_exiting and code == 0):
+        if self.was_killed or (self.is_exiting and not code):
             return None
+        if code is None:
+            return "exited with an unknown code"
         if code >= 0:
             return f"exited with code {code}"
         try:
@@ -303,7 +307,9 @@ class ChildProcess:
         except ValueError:
             return f"killed by signal {-code}"
 
-    def _spawn(self, number: int, options: WorkerOptions) -> subprocess.Popen[bytes]:
+    def _spawn(
+        self, number: int, options: WorkerOptions, fork_client: ForkClient | None
+    ) -> subprocess.Popen[bytes] | ForkedProcess:
         """Start the process, with a pipe in each direction and shared memory.
 
         `parent_cleanup` closes the supervisor's descriptors if that fails.
@@ -327,23 +333,32 @@ class ChildProcess:
             self._watchdog_file = WatchdogFile.create()
             parent_cleanup.callback(self._watchdog_file.close)
             watchdog = self._watchdog_file.descriptor
-            bootstrap = ChildBootstrap.create(
-                options.to_json(), reports_out, control_in, started_jobs_fd, watchdog
-            )
-            mask = signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
-            child_cleanup.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-            process = subprocess.Popen(
-                build_child_command(number),
-                env=bootstrap.build_environment(),
-                stdin=subprocess.DEVNULL,
-                pass_fds=(reports_out, control_in, started_jobs_fd, watchdog),
-            )
+            descriptors = reports_out, control_in, started_jobs_fd, watchdog
+            forked = fork_client and fork_client.fork(options.to_json(), descriptors)
+            process = forked or _start_interpreter(number, options, descriptors)
             parent_cleanup.pop_all()  # From now on, close() does the cleanup.
         return process
 
     def _wait_for_exit(self, on_exit: Callable[["ChildProcess"], None]) -> None:
         self._process.wait()
         on_exit(self)
+
+
+def _start_interpreter(
+    number: int, options: WorkerOptions, descriptors: tuple[int, ...]
+) -> subprocess.Popen[bytes]:
+    """Start a child as a new Python process, which loads the project itself."""
+    bootstrap = ChildBootstrap.create(options.to_json(), *descriptors)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
+    try:
+        return subprocess.Popen(
+            build_child_command(number),
+            env=bootstrap.build_environment(),
+            stdin=subprocess.DEVNULL,
+            pass_fds=descriptors,
+        )
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 # Process information from /proc.

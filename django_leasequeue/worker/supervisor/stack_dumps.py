@@ -14,6 +14,7 @@ from typing import NamedTuple
 from django_leasequeue import clock
 from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.messages import WatchdogFile, get_stack_dump_signal
+from django_leasequeue.worker.preload.client import ForkedProcess
 
 # The supervisor's loop is blocked while it waits. A dump usually takes milliseconds.
 _MAX_WAIT_SECONDS, _POLL_SECONDS = 1.0, 0.005
@@ -36,7 +37,7 @@ class TaskThread(NamedTuple):
 
 
 def dump_task_stacks(
-    process: subprocess.Popen[bytes],
+    process: subprocess.Popen[bytes] | ForkedProcess,
     file: WatchdogFile,
     threads: Collection[TaskThread],
 ) -> dict[TaskThread, list[FrameLocation]]:

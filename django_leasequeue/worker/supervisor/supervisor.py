@@ -34,6 +34,7 @@ from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.interruption.programs import reap_orphans
 from django_leasequeue.worker.messages import Message, StallReport, wait_for_pipe
 from django_leasequeue.worker.options import WorkerOptions
+from django_leasequeue.worker.preload.client import ForkClient
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.reporting.log import (
     RELEASED,
@@ -86,7 +87,12 @@ _STARTUP_CRASH_LOG_SUFFIX = " during startup (see its output above)"
 class Supervisor:
     """The parent of a multi-process worker. Call `stop.request()` from any thread to stop it."""
 
-    def __init__(self, options: WorkerOptions, progress: DrainProgress) -> None:
+    def __init__(
+        self,
+        options: WorkerOptions,
+        progress: DrainProgress,
+        fork_client: ForkClient | None = None,
+    ) -> None:
         self._options = options
         self._wakeup_pipe = SelfPipe()
         self.stop = StopState(self._wakeup_pipe.wake, options.duration)
@@ -103,7 +109,7 @@ class Supervisor:
         # Timed-out runs from killed children, waiting to be sent to a live child that
         # calls their callbacks.
         self._killed_runs_awaiting_callbacks: list[KilledRun] = []
-        self._child_pool = ChildPool(options, self._on_child_exit)
+        self._child_pool = ChildPool(options, self._on_child_exit, fork_client)
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self._drain_progress = progress
         self._heartbeat = Heartbeat(options)

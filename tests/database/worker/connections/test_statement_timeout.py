@@ -133,7 +133,7 @@ def test_worker_operations_need_no_session_state(settings):
 def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
     """A temporary failure to start threads doesn't leave later calls without a timeout."""
     calls, started = dict(statement_timeout._active_database_calls), []
-    monkeypatch.setattr(statement_timeout, "_watchdog_started", False)
+    monkeypatch.setattr(statement_timeout, "_watchdog", None)
 
     def start(thread):
         started.append(thread.name)
