@@ -296,7 +296,8 @@ class ChildProcess:
     def crash_reason(self) -> str | None:
         """How the child crashed, e.g. "killed by SIGKILL", or None if its exit was intended."""
         code = self._process.returncode
-        if self.was_killed or (self.is_exiting and not code):
+        # Python removes the handler for SIGTERM while it exits.
+        if self.was_killed or (self.is_exiting and code in (0, None, -signal.SIGTERM)):
             return None
         if code is None:
             return "exited with an unknown code"
