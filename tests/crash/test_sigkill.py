@@ -12,6 +12,7 @@ from tests import tasks
 from tests.models import Effect
 from tests.support.helpers import eventually
 from tests.support.job_rows import expire, row
+from tests.support.processes import is_alive
 from tests.support.tasks import worker_tasks
 from tests.support.workers import expire_leases, with_worker_tasks
 
@@ -182,11 +183,3 @@ def test_killed_atomic_task_is_rolled_back_and_runs_again(worker, announcement):
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
     assert Effect.objects.get().pid == new_child
     stop(process)
-
-
-def is_alive(pid):
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return False
-    return state != "Z"

@@ -33,6 +33,21 @@ def _read_proc_stats(pattern):
             continue  # The process has just exited.
 
 
+def is_alive(pid):
+    """Return whether a process exists and is no zombie."""
+    return any(state != "Z" for _, (state, *_) in _read_proc_stats(f"{pid}/stat"))
+
+
+def list_open_files(pid):
+    """Return the targets of a process's file descriptors, other than the standard streams."""
+    files = []
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if int(path.name) > 2:
+                files.append(str(path.readlink()))
+    return files
+
+
 def suspend(*pids):
     """Suspend processes with SIGSTOP, whatever locks they hold."""
 

@@ -270,6 +270,7 @@ PYTHON_SPECIFIC_TESTS = [
     *_test_paths("concurrency", "db/sqlite", "worker/workers"),
     *_test_paths("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
     *_test_paths("crash", "frozen", "halts", "patches", "poison", "task_signals"),
+    *_test_paths("crash", "preload"),
     "tests/concurrency/jobs/dispatch/test_dedup.py",
     "tests/concurrency/jobs/leases",
 ]
@@ -521,7 +522,7 @@ def default_parts(database, *, is_matrix=False):
     if server_kind(database) == "mysql" and not is_matrix:
         parts["statements"] = MYSQL_TESTS
     if server_kind(database) != "mariadb":
-        parts["kills"] = [*CONNECTION_LOSS_TESTS]
+        parts["kills"] = [*CONNECTION_LOSS_TESTS, *_test_paths("crash", "preload")]
         if server_kind(database) == "postgres":
             parts["kills"] += _test_paths("crash", "atomic_steps", "platforms")
         if server_kind(database) == "postgres" or is_matrix:

@@ -39,6 +39,12 @@ PROMISES = [
 # README's "What it does", by the examples of each guide, and its quick start.
 FEATURES = ["manual/", "celery/test_docs.py", "crash/test_readme.py"]
 UPGRADE = ["crash/test_released.py::test_old_rows_survive_upgrade"]
+# The tests of PROMISES in test_sigkill.py, and test_half_open.py, have PRELOAD as a parameter.
+PRELOAD = [
+    "crash/test_half_open.py::test_outcome_is_stored_although",
+    "crash/test_preload.py::test_children_share_no",
+    "crash/test_preload.py::test_children_outlive",
+]
 CORE_TESTS = {
     "sqlite": [
         *PROMISES,
@@ -52,8 +58,8 @@ CORE_TESTS = {
         "unit/support/test_command.py",
         "unit/support/test_sampling.py",
     ],
-    "postgres": [*PROMISES, *UPGRADE, "crash/test_released.py::TestLongWork"],
-    "mysql": [*PROMISES, *UPGRADE],
+    "postgres": [*PROMISES, *PRELOAD, *UPGRADE, "crash/test_released.py::TestLongWork"],
+    "mysql": [*PROMISES, *PRELOAD, *UPGRADE],
     "mariadb-11.8": [*PROMISES, *UPGRADE],
     OLDEST: [
         *PROMISES,
