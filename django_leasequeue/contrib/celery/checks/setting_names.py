@@ -12,6 +12,7 @@ def _with_hint(text: str, hint: str) -> dict[str, str]:
     return dict.fromkeys(text.split(), hint)
 
 
+_PRELOAD_HINT = "Add --preload, or each new process imports the whole project again."
 # Celery's own code applies these settings, or the bridge does.
 HONOURED = _names(
     """
@@ -112,8 +113,10 @@ NOT_HONOURED = {
         """,
         "Configure Django's LOGGING setting.",
     ),
-    "worker_max_memory_per_child": "Pass 'runjobs --max-memory', which counts MiB, not KiB.",
-    "worker_max_tasks_per_child": "Pass 'runjobs --max-jobs'.",
+    "worker_max_memory_per_child": (
+        f"Pass 'runjobs --max-memory', which counts MiB, not KiB. {_PRELOAD_HINT}"
+    ),
+    "worker_max_tasks_per_child": f"Pass 'runjobs --max-jobs'. {_PRELOAD_HINT}",
     **_with_hint(
         "worker_pool worker_pool_start_method",
         "Jobs run in child processes. Set LEASEQUEUE['PROCESSES'] and LEASEQUEUE['THREADS'].",
