@@ -110,6 +110,12 @@ def test_children_share_no_connection_pool_or_id(start, options):
     stop(process)
 
 
+def test_child_imports_no_module_of_the_package(start):
+    process = start("--skip-checks")
+    assert [name for name in run()["new_modules"] if "leasequeue" in name] == []
+    stop(process)
+
+
 def test_task_sees_nothing_of_the_fork_server(start):
     process = start()
     child = run()

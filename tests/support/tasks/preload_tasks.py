@@ -21,7 +21,7 @@ from django_leasequeue.signals import worker_started
 from tests.support.processes import list_open_files
 
 IMPORTED_BY, TRAP = os.getpid(), os.environ.get("PRELOAD_TRAP")
-_real_fork, _sessions = os.fork, []
+_real_fork, _sessions, _inherited_modules = os.fork, [], set()
 
 
 def _read_session(alias):
@@ -44,6 +44,7 @@ def describe_process():
         "imported_by": IMPORTED_BY,
         "random": random.random(),
         "sessions": _sessions,
+        "new_modules": sorted(sys.modules.keys() - _inherited_modules),
         "files": list_open_files(os.getpid()),
         "stdin": str(Path("/proc/self/fd/0").readlink()),
         "blocked": list(signal.pthread_sigmask(signal.SIG_BLOCK, [])),
@@ -82,6 +83,7 @@ def _run_exit_handler():
 for alias in connections:
     _read_session(alias)
 cache.close = lambda: print("The cache is closed.")
+os.register_at_fork(after_in_child=lambda: _inherited_modules.update(sys.modules))
 atexit.register(_run_exit_handler)
 print("The tasks are imported.")
 if TRAP == "thread":
