@@ -52,6 +52,12 @@ failed.retry()
 
 
 @pytest.fixture
+def preload():
+    """Don't repeat these tests with PRELOAD, which earlier releases reject."""
+    return False
+
+
+@pytest.fixture
 def database(tmp_path):
     """Yield the name of an empty database on the same server as the test database."""
     if connection.vendor == "sqlite":

@@ -196,7 +196,8 @@ def test_drain_gives_up_if_children_keep_stalling(worker, stall):
     stall(MAIN_THREAD, "always")
     process = worker("--drain", STALL_TIMEOUT=1)
     assert process.wait() != 0
-    assert process.output.count("has stalled:") == 5
+    # The replacement of the fifth child may stall too, before it is told to stop.
+    assert process.output.count("has stalled:") in (5, 6)
 
 
 @pytest.mark.slow
