@@ -1,15 +1,16 @@
 """AsyncResult with the result backend `leasequeue://`, and with other backends."""
 
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pytest
-from celery import chord, group
+from celery import Celery, chord, group
 from celery.exceptions import TimeoutError, WorkerLostError
 from celery.result import GroupResult
 from django.core.management import call_command
 from django.db import transaction
 
-from django_leasequeue.contrib.celery import task_states
+from django_leasequeue.contrib.celery import backend, task_states
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash
@@ -257,3 +258,12 @@ def test_no_backend(configure):
     add.delay(1, 2).revoke()
     run_all()
     assert Job.objects.get(task=echo.name).result == 1
+
+
+def test_backend_is_looked_up_once_for_each_url():
+    app = Celery(set_as_current=False, fixups=[])
+    with mock.patch.object(backend, "by_url", wraps=backend.by_url) as by_url:
+        for url, expected in [("leasequeue://", True), ("cache+memory://", False)] * 3:
+            app.conf.result_backend = url
+            assert backend.uses_job_backend(app) is expected
+    assert by_url.call_count == 2

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import Any
 
 from celery import Celery, states
@@ -39,7 +40,13 @@ _prefetched: ContextVar[dict[str, State] | None] = ContextVar(
 
 def uses_job_backend(app: Celery) -> bool:
     """Return whether this is the app's result backend, without connecting to another one."""
-    backend_class, _ = by_url(app.backend_cls or app.conf.result_backend, app.loader)
+    return _is_job_backend(app.backend_cls or app.conf.result_backend, app.loader)
+
+
+# Before Celery 5.7, each lookup reads the metadata of every installed package.
+@lru_cache
+def _is_job_backend(backend: Any, loader: Any) -> bool:
+    backend_class, _ = by_url(backend, loader)
     return isinstance(backend_class, type) and issubclass(backend_class, JobBackend)
 
 
