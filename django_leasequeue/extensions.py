@@ -51,6 +51,7 @@ __all__ = [
     "release_on_sigterm",
     "retry_during_outage",
     "set_default",
+    "set_timeout_exception",
     "will_commit",
 ]
 
@@ -199,6 +200,13 @@ def release_on_sigterm(context: JobContext, error: Exception) -> None:
     """Raise JobSuspended to release the job, if SIGTERM has probably caused the error."""
     if (job := current_job.get()) is not None:
         on_demand.sigterm.release_on_sigterm(job, context, error)
+
+
+def set_timeout_exception(
+    context: JobContext, exception_class: type[BaseException]
+) -> None:
+    """Make the timeout of a running sync task raise this class instead of JobTimeout."""
+    context.limit.set_exception_class(exception_class)
 
 
 def retry_during_outage(context: JobContext, function: Callable[[], T]) -> T:

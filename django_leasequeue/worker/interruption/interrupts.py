@@ -85,6 +85,8 @@ class ThreadInterrupter:
         self._on_interrupt = on_interrupt
         self._thread_id = threading.get_ident()
         self._can_be_interrupted = self.has_interrupted = False
+        #: The exception to raise at the deadline.
+        self.timeout_class: type[BaseException] = JobTimeout
         # The last exception that was sent, until the task has finished handling it.
         self._sent_error: BaseException | None = None
         # Held while an exception is being sent to the task's thread. interrupt() never
@@ -144,14 +146,14 @@ class ThreadInterrupter:
         if not self.has_interrupted:
             return True
         handled = _get_handled_errors(self._thread_id)
-        if any(isinstance(error, JobTimeout) for error in handled):
+        if any(isinstance(error, self.timeout_class) for error in handled):
             return False
         # Drop the reference, because the traceback keeps the variables of finished frames alive.
         error, self._sent_error = self._sent_error, None
         return is_grace_over or _was_swallowed_by_stdlib(error)
 
     def interrupt(self, error: BaseException | None = None) -> bool:
-        """Raise `error`, or JobTimeout, in the task's thread. Return whether it was sent.
+        """Raise `error`, or `timeout_class`, in the task's thread. Return whether it was sent.
 
         Nothing is sent if the call has ended, or while another exception is pending.
         """
@@ -160,7 +162,7 @@ class ThreadInterrupter:
         try:
             if self.is_interrupt_pending or not self.is_open:
                 return False
-            error = JobTimeout() if error is None else error
+            error = self.timeout_class() if error is None else error
             # The task's timeout and an InterruptibleBlock may both get here at once.
             if (
                 _pending_errors_by_thread.setdefault(self._thread_id, error)

@@ -171,6 +171,11 @@ class RunTimeLimit:
         interrupter = self._interrupter = ThreadInterrupter(self._on_thread_interrupt)
         return interrupter.call(function)
 
+    def set_exception_class(self, exception_class: type[BaseException]) -> None:
+        """Make the current call_with_timeout() raise this class instead of JobTimeout."""
+        if isinstance(self._interrupter, ThreadInterrupter):
+            self._interrupter.timeout_class = exception_class
+
     def cancel_coroutine_at_deadline(self) -> AbstractContextManager[object]:
         """Return a context manager that cancels the current asyncio task at the deadline."""
         if self._deadline_thread is None:

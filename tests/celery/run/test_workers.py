@@ -161,6 +161,19 @@ def test_soft_limit_and_terminate_end_a_blocking_call(start_worker, announcement
 
 
 @pytest.mark.slow
+def test_slow_cleanup_does_not_let_a_task_catch_its_hard_limit(
+    start_worker, announcement, errback
+):
+    result = worker_tasks.catch_errors_of_slow_cleanup.apply_async(
+        (announcement.path,), link=add.si(1, 2), link_error=errback
+    )
+    start_worker()
+
+    assert (announcement.wait(), get_error(result)) == ("errback", TimeLimitExceeded)
+    assert not Job.objects.filter(task=add.name).exists()
+
+
+@pytest.mark.slow
 def test_task_that_cannot_be_interrupted_is_killed_at_its_hard_limit(
     start_worker, announcement, errback
 ):

@@ -69,6 +69,17 @@ def refuse_to_stop(path):
     sum(range(10**15))
 
 
+@app.task(shared=False, time_limit=1)
+def catch_errors_of_slow_cleanup(path):
+    try:
+        try:
+            time.sleep(10 * DEADLINE)
+        finally:
+            time.sleep(10 * DEADLINE)  # As at the exit of a thread pool.
+    except Exception:
+        _append(path, "caught")
+
+
 @app.task(shared=False)
 def run_program(path):
     subprocess.run(["sh", "-c", f"echo started > {path}; exec sleep 600"], check=True)

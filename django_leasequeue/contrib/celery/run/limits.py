@@ -16,6 +16,7 @@ from django.db import connections
 from django_leasequeue import clock
 from django_leasequeue.contrib.celery import control
 from django_leasequeue.contrib.celery.run.runs import Run
+from django_leasequeue.extensions import set_timeout_exception
 
 logger = logging.getLogger("django_leasequeue.celery")
 
@@ -59,6 +60,7 @@ class _WatchedRun:
             # A cancel in the admin has no revocation, and lets the task finish.
             if revocation is not None and revocation["terminate"]:
                 is_soft = revocation["is_soft"]
+                self.run.is_terminated = not is_soft
                 context.interrupt(SoftTimeLimitExceeded if is_soft else Terminated)
 
 
@@ -97,6 +99,9 @@ def enforce(
     """Raise SoftTimeLimitExceeded, HardLimitReached or Terminated in the block when due."""
     watcher = _get_watcher(os.getpid())
     watched = _WatchedRun(run, request, clock.now(), soft_limit, hard_limit)
+    run.hard_deadline = watched.started_at + hard_limit if hard_limit else None
+    # JobTimeout would replace HardLimitReached with an exception that tasks catch.
+    set_timeout_exception(run.context, HardLimitReached)
     watcher.runs.add(watched)
     watcher.has_runs.set()
     try:
@@ -104,3 +109,13 @@ def enforce(
             yield
     finally:
         watcher.runs.discard(watched)
+
+
+def raise_if_stopped(run: Run) -> None:
+    """Raise Terminated or HardLimitReached if Celery would have killed the task by now."""
+    if run.is_terminated:
+        raise Terminated
+    if any(
+        at and clock.now() >= at for at in (run.hard_deadline, run.context.deadline)
+    ):
+        raise HardLimitReached

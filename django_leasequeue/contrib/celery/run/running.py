@@ -45,7 +45,6 @@ from django_leasequeue.contrib.celery.run.worker_signals import restore_startup_
 from django_leasequeue.exceptions import (
     JobRunAborted,
     JobSuspended,
-    TransactionLeftOpen,
     UnknownTask,
     WorkersLost,
 )
@@ -211,10 +210,10 @@ def _run_request(run: Run, task: Any) -> Any:
         raise
     finally:
         worker_state.task_ready(request)
-    run.is_reported = True
     if info is None:
         request.on_success((0, text, seconds))
     else:
+        run.is_reported = info.state in (states.FAILURE, states.REJECTED)
         request.on_failure(value, return_ok=True)
     run.is_holding = True  # The handlers have returned.
     if run.retry is not None:
@@ -305,12 +304,10 @@ def finish_run(
 ) -> Callable[[], None] | None:
     """Return the writes for a job's outcome. This is each counterpart's before_outcome."""
     run = _runs.pop(context, None)
-    if failure is not None:
-        # The worker fails such a job after Celery has reported the task's success.
-        error_class = (failure.error or {})["exception_class"]
-        is_overruled = error_class.endswith(TransactionLeftOpen.__name__)
-        if run is None or not run.is_reported or is_overruled:
-            run = _report_failure(context, failure, run and run.timed_out_request)
+    # A timeout or an open transaction fails the job even after Celery has reported a
+    # success or a retry. The errbacks then take the place of the held sends.
+    if failure is not None and (run is None or not run.is_reported):
+        run = _report_failure(context, failure, run and run.timed_out_request)
     return partial(ending.store_held, run) if run and run.held else None
 
 

@@ -48,8 +48,12 @@ class Run:
     retries_sends: bool = False
     # Whether the body has been called. A further call is the task calling itself.
     has_started: bool = False
-    # Whether Celery has handled the task's end.
+    # Whether Celery needs no further report if the job fails.
     is_reported: bool = False
+    # The `clock.now()` time of the task's hard limit, if it has one.
+    hard_deadline: float | None = None
+    # Whether revoke(terminate=True) has asked to stop the task.
+    is_terminated: bool = False
     # Celery's Request, if the task was stopped at its hard time limit.
     timed_out_request: Any = None
     # Whether Celery has asked the broker to deliver the message again.
