@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import signals
-from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.exceptions import Ignore, SoftTimeLimitExceeded, TimeLimitExceeded
 
 from django_leasequeue import clock
 from django_leasequeue.contrib.celery import registration
@@ -98,6 +98,93 @@ def test_hard_limit_stops_a_task_that_catches_exceptions(
     assert run_all() == ["failed", "succeeded"]
     assert (type(result.result), result.result.args) == (TimeLimitExceeded, (900,))
     assert [type(call["exception"]) for call in failures] == [TimeLimitExceeded]
+
+
+@pytest.fixture
+def run_linked(receive):
+    """Return a function that runs a task with links, and returns all that Celery reported."""
+    calls = {
+        name: receive(getattr(signals, name))
+        for name in ("task_success", "task_failure", "task_retry")
+    }
+
+    def run_linked(task):
+        task.apply_async(link=echo.si("link"), link_error=echo.si("errback"))
+        run_all()
+        status = Job.objects.get(task=task.name).status
+        links = [job.args[0] for job in Job.objects.filter(task=echo.name)]
+        sent = [
+            name
+            for name in calls
+            for call in calls[name]
+            if call["sender"].name == task.name
+        ]
+        return [status, *links, *sent]
+
+    return run_linked
+
+
+@pytest.mark.parametrize("ending", ["return", "raise", "retry", "replace", "ignore"])
+def test_task_that_catches_the_hard_limit_still_fails(
+    celery_task, work_for, run_linked, ending
+):
+    @celery_task(bind=True, time_limit=900)
+    def export(self):
+        with suppress(limits.HardLimitReached):
+            work_for(900)
+        if ending == "retry":
+            raise self.retry(countdown=0)
+        if ending == "replace":
+            raise self.replace(echo.si("replacement"))
+        if ending != "return":
+            raise Ignore if ending == "ignore" else OSError
+
+    assert run_linked(export) == ["failed", "errback", "task_failure"]
+    assert Job.objects.get(task=export.name).errors[0]["message"].endswith("(900,)")
+
+
+@pytest.fixture
+def outlast_job_timeout(monkeypatch):
+    """Return a function that returns after the job's deadline, as if it caught the timeout."""
+    monkeypatch.setattr(registration, "get_job_timeout", lambda hard: hard and 0.2)
+    return lambda *_: eventually(
+        lambda: clock.now() > get_current_run().context.deadline
+    )
+
+
+def test_task_that_outlasts_the_job_timeout_reports_no_success(
+    celery_task, run_linked, outlast_job_timeout
+):
+    @celery_task(time_limit=900)
+    def export():
+        outlast_job_timeout()
+
+    assert run_linked(export) == ["failed", "errback", "task_failure"]
+
+
+def test_link_is_dropped_if_a_handler_outlasts_the_job_timeout(
+    celery_task, run_linked, outlast_job_timeout
+):
+    @celery_task(time_limit=900, on_success=outlast_job_timeout)
+    def export():
+        pass
+
+    assert run_linked(export)[:2] == ["failed", "errback"]
+    assert Job.objects.count() == 2
+
+
+@pytest.mark.django_db(transaction=True)
+def test_task_that_catches_its_termination_is_still_revoked(
+    app, celery_task, run_linked
+):
+    @celery_task(bind=True)
+    def export(self):
+        app.control.revoke(self.request.id, terminate=True)
+        with suppress(limits.Terminated):
+            get_current_run().context.cancel()
+            run_until_interrupted()
+
+    assert run_linked(export) == ["cancelled"]
 
 
 def test_job_timeout_does_not_apply_to_the_handlers_of_a_hard_limit(

@@ -20,6 +20,7 @@ from django_leasequeue.contrib.celery.database import (
     get_jobs,
     must_send_in_transaction,
 )
+from django_leasequeue.contrib.celery.run import limits
 from django_leasequeue.contrib.celery.run.runs import (
     HeldSend,
     Run,
@@ -52,7 +53,13 @@ def watch_body(task: Any) -> None:
         if run is None or run.has_started or run.message.name != task.name:
             return body(*args, **kwargs)
         run.has_started = True
-        value = body(*args, **kwargs)
+        # The body may have caught the exception that was to stop it.
+        try:
+            value = body(*args, **kwargs)
+        except Exception:
+            limits.raise_if_stopped(run)
+            raise
+        limits.raise_if_stopped(run)
         run.end_body()
         return value
 
