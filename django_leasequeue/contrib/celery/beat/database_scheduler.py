@@ -128,7 +128,7 @@ class RowPoller:
                 schedule.paused_at and schedule.paused_by != rows.PAUSED_BY
             ):
                 row.enabled = False
-                row.save()
+                rows.save_progress(row)
             if schedule.last_tick:
                 rows.record_runs(row, schedule.fired, schedule.last_tick)
             named.remove()

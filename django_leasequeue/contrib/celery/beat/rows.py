@@ -9,7 +9,7 @@ from celery.beat import ScheduleEntry
 from django.apps import apps
 from django.conf import settings
 from django.db import router
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 from django.utils import timezone
 from kombu.utils import json as kombu_json
 
@@ -48,7 +48,22 @@ def record_runs(row: Any, count: int, last_run_at: datetime) -> None:
     if row.one_off and count:
         row.enabled, row.total_run_count = False, 0
     row.no_changes = True  # Otherwise every process would reload all rows.
-    row.save()
+    save_progress(row)
+
+
+def save_progress(row: Any) -> None:
+    """Save the fields that the bridge changes, without validating the others."""
+    if not row.enabled:
+        row.last_run_at = None  # As in PeriodicTask.save().
+    # That method rejects some stored rows, such as those of a subclass with its own times.
+    fields = [
+        "enabled",
+        "last_run_at",
+        "total_run_count",
+        "description",
+        "date_changed",
+    ]
+    Model.save(row, update_fields=fields)
 
 
 def get_declared_names(app: Celery) -> set[str]:
