@@ -92,15 +92,19 @@ def check_task_imports(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-def _check_module_import(module: str) -> Iterator[CheckMessage]:
+def _check_module_import(name: str) -> Iterator[CheckMessage]:
+    modules: list[str] = []
     try:
-        registry.import_tasks(module)
+        for module in registry.iter_task_imports(name):
+            modules.append(module)
     except Exception as error:
+        # Importing the module alone wouldn't show a conflict with an earlier one.
+        code = f"from {registry.__name__} import autodiscover; autodiscover()"
         yield make_import_error_message(
             "E201",
-            f"Importing {module!r} raised {describe_error(error)}",
-            "Workers can't start unless this module imports. See the traceback with 'manage.py "
-            f'shell --command "import {module}"\'.',
+            f"Importing {modules[-1]!r} raised {describe_error(error)}",
+            f"Workers can't start unless {name!r} and any submodules import. See the "
+            f"traceback of the first failure with 'manage.py shell --command \"{code}\"'.",
             error,
         )
 

@@ -8,7 +8,7 @@ import contextlib
 import importlib
 import inspect
 import pkgutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from types import ModuleType
 from typing import Any
@@ -360,12 +360,21 @@ def get_task_module_names() -> list[str]:
 
 def import_tasks(name: str) -> None:
     """Import a module and, if it is a package, all of its submodules."""
+    for _ in iter_task_imports(name):
+        pass
+
+
+def iter_task_imports(name: str) -> Iterator[str]:
+    """Do the work of import_tasks(), and yield each module's name before working on it."""
+    yield name
     modules = [_import_module(name)]
     path = getattr(modules[0], "__path__", ())
     for module_info in pkgutil.walk_packages(path, f"{name}."):
+        yield module_info.name
         modules.append(_import_module(module_info.name))
     for hook in task_module_import_hooks:
         for module in modules:
+            yield module.__name__
             hook(module)
 
 

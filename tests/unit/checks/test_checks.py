@@ -128,7 +128,39 @@ def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
     assert "'sick_two' raised ZeroDivisionError: division by zero" in two.msg
     assert "'not_there' raised ModuleNotFoundError" in gone.msg
     assert "'sick_three' raised ImportError: sick_three calls sys.exit(0)" in over.msg
-    assert "import sick_one" in one.hint
+    assert "unless 'sick_one' and" in one.hint
+
+
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ("from ....models import Order", ImportError),
+        ("import sys; sys.exit(0)", ImportError),
+        (
+            "from django_leasequeue import task\n@task(name='one')\ndef b(): ...",
+            ValueError,
+        ),
+    ],
+)
+def test_e201_names_the_submodule_and_its_hint_raises_the_error(
+    settings, tmp_path, monkeypatch, source, error
+):
+    monkeypatch.syspath_prepend(str(tmp_path))
+    (tmp_path / "chores_app/old").mkdir(parents=True)
+    for name, text in {
+        "__init__": "",
+        "first": "from django_leasequeue import task\n@task(name='one')\ndef a(): ...",
+        "old/__init__": "",
+        "old/leftover": source,
+    }.items():
+        (tmp_path / f"chores_app/{name}.py").write_text(text)
+    settings.LEASEQUEUE = {"TASK_MODULES": ["chores_app"]}
+    with mock.patch.dict("sys.modules"), mock.patch.dict(registry._tasks_by_name):
+        [found] = tasks.check_task_imports()
+        assert f"'chores_app.old.leftover' raised {error.__name__}" in found.msg
+        with pytest.raises(error) as raised:
+            exec(re.search('--command "(.*)"', found.hint)[1])
+    assert str(raised.value) in found.msg
 
 
 RAISES_DOES_NOT_EXIST = (
