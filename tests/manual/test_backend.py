@@ -8,6 +8,7 @@ from django_leasequeue.backend.task import (
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs, simulate_crash
+from tests.support.job_rows import claim
 from tests.support.processes import ROOT
 from tests.support.tasks_framework import (
     DECORATOR_TAKES_OPTIONS,
@@ -45,6 +46,16 @@ def test_examples_run(manual):
         [*_, run] = run_jobs()
     result.refresh()
     assert (result.attempts, run.job.attempts) == (2, 1)
+
+
+def test_wagtail_recipe_runs_one_job_at_a_time(manual):
+    page = manual("backend.md")
+    page.text = page.text.replace("from django.tasks", f"from {PACKAGE}")
+    for block in [*page.blocks("Run your first task")[:2], *page.blocks("Wagtail")]:
+        block.run()
+    for _ in range(2):
+        page.shop.tasks.send_receipt.using(queue_name="default").enqueue(42)
+    assert len(claim(2)) == 1
 
 
 def test_all_options_are_documented():
