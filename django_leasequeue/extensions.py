@@ -20,6 +20,7 @@ from django_leasequeue.private_api.transactions import (
     will_commit_on_exit,
 )
 from django_leasequeue.schedules import firing
+from django_leasequeue.schedules.firing import NOT_DUE_PREFIX
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.job_spec import JobSpec, PreparedJob, prepare_job
@@ -31,10 +32,12 @@ from django_leasequeue.worker.context import JobContext, on_demand
 from django_leasequeue.workflows import resume_warnings
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job
+    from django_leasequeue.models import Job, Schedule
 
 __all__ = [
+    "NOT_DUE_PREFIX",
     "add_polling_task",
+    "add_relay_task",
     "add_resume_warning",
     "add_runjobs_wrapper",
     "add_schedule_poller",
@@ -171,6 +174,14 @@ def add_polling_task(name: str) -> None:
     but leaves it pending and runs it again after other jobs.
     """
     immediate.polling_task_names.add(name)
+
+
+def add_relay_task(name: str, get_target: Callable[["Schedule"], str | None]) -> None:
+    """Declare that the task with this name only sends another task for its schedules.
+
+    `get_target` takes such a schedule, and returns the task name to display, or None.
+    """
+    firing.relays[name] = get_target
 
 
 def add_schedule_poller(poll: Callable[[], float]) -> None:

@@ -64,6 +64,9 @@ RECORD_PROBLEM_RETRY_SECONDS = 10.0
 # its lock (on SQLite, on the whole database) and could be aborted.
 _MAX_TRANSACTION_SECONDS = 0.5
 _MISSED_RUN_MESSAGE = "It was missed, and those are not run."
+# Starts the reason for declining a tick that only polls whether the schedule is due. The
+# time of the last run follows, and workers of every release read it from `skipped_why`.
+NOT_DUE_PREFIX = "Not due. Waiting since "
 # The list in Schedule.former mixes two kinds of strings: hashes of the schedule's
 # earlier definitions, and earlier names of its task. Task names start with this prefix.
 FORMER_TASK_NAME_PREFIX = "task:"
@@ -82,6 +85,8 @@ _VALID_JOB_OPTIONS = (
 )
 # The functions of add_schedule_poller().
 pollers: list[Callable[[], float]] = []
+# The functions of add_relay_task(), by task name.
+relays: dict[str, Callable[[Schedule], str | None]] = {}
 
 
 class ScheduledTick:
@@ -117,6 +122,11 @@ class ScheduleRunResult(NamedTuple):
     jobs: list[Job]
     # If a scheduled run was skipped, the reason (the latest, if there were several). Otherwise "".
     skipped_why: str
+
+
+def is_skip(reason: str) -> bool:
+    """Return whether a `skipped_why` is about a skipped run, rather than a poll or nothing."""
+    return bool(reason) and not reason.startswith(NOT_DUE_PREFIX)
 
 
 class _OccurrenceAlreadyHandled(Exception):

@@ -10,6 +10,7 @@ from django.db.models import QuerySet
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import firing, times
 from django_leasequeue.schedules.times import ScheduleTimes
+from django_leasequeue.tasks import registry
 
 
 class Line(NamedTuple):
@@ -39,6 +40,7 @@ def lines(using: str) -> Iterator[Line]:
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
     for row in firing.annotate_read_time(rows.order_by("name")):
         upcoming = firing.get_next_run_time(row, row.read_at)
+        has_skipped = firing.is_skip(row.skipped_why)
         yield Line(
             name=row.name,
             task=row.task,
@@ -48,10 +50,17 @@ def lines(using: str) -> Iterator[Line]:
             next_firing=None if row.problem else upcoming,
             last_tick=row.last_tick,
             last_job=row.last_job,
-            skipped_tick=row.skipped_tick,
-            skipped_why=row.skipped_why,
+            skipped_tick=row.skipped_tick if has_skipped else None,
+            skipped_why=row.skipped_why if has_skipped else "",
             problem=row.problem,
         )
+
+
+def get_task_label(schedule: Schedule) -> str:
+    """Return the name of the schedule's task, or of the task that its relay task sends."""
+    registry.find(schedule.task)  # Importing a relay task's module declares it.
+    get_target = firing.relays.get(schedule.task)
+    return (get_target and get_target(schedule)) or schedule.task
 
 
 class Firing(NamedTuple):

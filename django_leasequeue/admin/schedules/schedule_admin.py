@@ -36,7 +36,7 @@ from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import is_declared_in_code
 from django_leasequeue.schedules.editing import CODE
-from django_leasequeue.schedules.listing import preview
+from django_leasequeue.schedules.listing import get_task_label, preview
 from django_leasequeue.schedules.warnings import (
     get_schedule_warnings,
     get_short_month_warnings,
@@ -230,7 +230,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
         schedule = super().get_object(request, object_id, from_field)
         if schedule is not None and not self.has_change_permission(request, schedule):
             can_view_data = user_has_perm(request, "leasequeue.view_job_arguments")
+            task = get_task_label(schedule)
             hidden_data.hide_schedule_data(schedule, can_view_data)
+            schedule.task = task
         return schedule
 
     def get_fieldsets(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
@@ -238,7 +240,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
             return self.fieldsets
         may_change = self.has_change_permission(request, obj)
         config_fieldsets: Any = self.fieldsets
-        optional = {name: (name,) for name in _STATE_COLUMNS}
+        optional: dict[str, Sequence[str]] = {name: (name,) for name in _STATE_COLUMNS}
+        if not firing.is_skip(obj.skipped_why):
+            optional["skipped_tick"] = optional["skipped_why"] = ()
         state, *others = display.omit_empty_fields(obj, self.seen, optional)
         if not may_change:
             optional = {name: (name,) for name in _OPTIONAL_CONFIG_COLUMNS}

@@ -14,7 +14,12 @@ from django_leasequeue.contrib.celery import beat, control, registration
 from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.extensions import add_schedule_poller, get_setting, register_task
+from django_leasequeue.extensions import (
+    add_relay_task,
+    add_schedule_poller,
+    get_setting,
+    register_task,
+)
 
 
 def import_celery_tasks(app: Celery) -> None:
@@ -54,6 +59,7 @@ def register_celery_tasks() -> None:
         max_recoveries=0,
         manual=False,
     )
+    add_relay_task(SENDER_TASK_NAME, beat.get_sent_task_name)
     register_task(
         control.announce_jobs,
         module=registration.TASK_MODULE,

@@ -28,6 +28,7 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
+from django_leasequeue.schedules.listing import get_task_label
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.shares import Share
 from django_leasequeue.tasks.recurrence import cron, every
@@ -364,7 +365,8 @@ def _build_schedule_table_row(schedule: Schedule) -> tuple[Any, ...]:
         _format_time(schedule.last_tick),
         _format_time(None if schedule.problem else schedule.next_tick),
     )
-    return schedule.name, schedule.state, when, schedule.task, *ticks, schedule.fired
+    task = get_task_label(schedule)
+    return schedule.name, schedule.state, when, task, *ticks, schedule.fired
 
 
 def _format_time(instant: Any) -> str | None:

@@ -1,5 +1,7 @@
 """Entries of `beat_schedule` as schedules."""
 
+import json
+import logging
 from datetime import UTC, date, datetime, timedelta
 from itertools import count, pairwise
 from unittest import mock
@@ -8,12 +10,18 @@ import pytest
 from celery import Task, signals
 from celery.beat import BeatLazyFunc, Service
 from celery.schedules import BaseSchedule, crontab, schedule
+from django.core.management import call_command
+from django.urls import reverse
 from kombu import Exchange, Queue
 
 from django_leasequeue.contrib.celery import beat
+from django_leasequeue.contrib.celery.beat import ticks as tick_rules
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.schedules import lines
 from django_leasequeue.schedules.declarations import declare
+from django_leasequeue.schedules.firing import ScheduledTick
+from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.celery import fresh_app
 from tests.celery.fresh_app import load
@@ -228,6 +236,25 @@ def test_converted_task(app):
     assert send(app, task="tests.tasks.add", args=[1, 2]).get().result == 3
 
 
+def get_page(admin_client, row):
+    return admin_client.get(
+        reverse("admin:leasequeue_schedule_change", args=[row.pk])
+    ).text
+
+
+def test_people_see_the_task_that_the_sender_sends(app, requests, admin_client, capsys):
+    def list_schedules(*arguments):
+        call_command("jobs", "schedules", *arguments)
+        return capsys.readouterr().out
+
+    row = start(app, options={"shadow": "through the sender"})
+    assert " report" in list_schedules() and SENDER_TASK_NAME not in list_schedules()
+    assert ">report<" in get_page(admin_client, row)
+    assert json.loads(list_schedules("--json"))[0]["task"] == SENDER_TASK_NAME
+    app.conf.beat_schedule = {}
+    assert SENDER_TASK_NAME in list_schedules()
+
+
 # --- Schedules that are polled
 
 
@@ -263,3 +290,88 @@ def test_process_that_lacks_a_polled_entry_creates_no_job(app, requests):
     row = start(app, schedule=EveryOtherPoll())
     app.conf.beat_schedule = {}
     assert fire(row) == []
+
+
+class Answers(BaseSchedule):
+    """Gives these answers in turn, and then repeats the last."""
+
+    def __init__(self, *answers):
+        super().__init__()
+        self.answers, self.calls = list(answers), []
+
+    def is_due(self, last_run_at):
+        self.calls.append((last_run_at, self.now()))
+        return self.answers.pop(0) if self.answers[1:] else self.answers[0]
+
+
+@pytest.fixture
+def poll_at():
+    """Return a function that sends the polls at these seconds, and returns those that fire."""
+
+    def poll_at(*all_seconds):
+        fired = []
+        for seconds in all_seconds:
+            row = Schedule.objects.get(name="entry")
+            tick = ScheduledTick(row, row.created_at + timedelta(seconds=seconds))
+            tick_rules.prepare_tick(row, tick)
+            row.last_tick = tick.at
+            if tick.decline_reason is None:
+                fired.append(seconds)
+            else:
+                row.skipped_tick, row.skipped_why = tick.at, tick.decline_reason
+            row.save()
+        return fired
+
+    return poll_at
+
+
+@pytest.mark.parametrize(
+    ("answers", "fired"),
+    [
+        ([(True, 30)], [10, 40, 70]),
+        ([(True, 25.5)], [10, 40, 70]),
+        ([(True, 50), (True, None)], [10, 60, 70]),
+        ([(False, 600), (False, 600), (True, 600)], [30]),
+    ],
+)
+def test_returned_seconds_are_waited_only_after_a_run(
+    app, requests, poll_at, answers, fired
+):
+    start(app, schedule=Answers(*answers))
+    assert poll_at(*range(10, 80, 10)) == fired
+
+
+def test_wait_ends_after_a_day_or_a_pause(app, requests, poll_at):
+    row = start(app, schedule=Answers((True, float("inf"))))
+    day = 24 * HOUR
+    assert poll_at(10, day, day + 10, day + 20) == [10, day + 10]
+    Schedule.objects.update(since=row.created_at + timedelta(seconds=day + 25))
+    assert poll_at(day + 30) == [day + 30]
+
+
+def test_waiting_schedule_is_not_asked_and_keeps_its_last_run(app, requests):
+    start(app, schedule=(answers := Answers((True, 600))))
+    run_jobs(schedules=True, through=45)
+    job, row = Job.objects.get(), Schedule.objects.get()
+    assert len(answers.calls) == 1
+    # Released workers read these columns.
+    assert row.skipped_tick == row.last_tick
+    assert row.skipped_why == f"Not due. Waiting since {job.tick.isoformat()}"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_poll_that_is_not_due_is_no_skipped_tick(app, requests, admin_client, caplog):
+    caplog.set_level(logging.INFO, "django_leasequeue")
+    row = start(app, schedule=Answers((False, 5)))
+    since = row.since - timedelta(hours=1)
+    Schedule.objects.update(created_at=since, since=since, next_tick=since)
+    Scheduler("default").run_once()
+    assert Schedule.objects.get().skipped_why.startswith("Not due.")
+    assert "skipped" not in caplog.text
+    assert "skipped" not in get_page(admin_client, row).lower()
+    assert [(one.skipped_tick, one.skipped_why) for one in lines("default")] == [
+        (None, "")
+    ]
+
+    Schedule.objects.update(skipped_why="The task is disabled.")
+    assert "The task is disabled." in get_page(admin_client, row)

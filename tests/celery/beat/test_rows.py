@@ -10,11 +10,13 @@ from celery import signals
 from celery.beat import Service
 from django.contrib import admin
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
 from django.db import connection, connections, transaction
 
 from django_leasequeue import every
 from django_leasequeue.contrib.celery import checks
 from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
+from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.extensions import get_setting
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import firing
@@ -312,3 +314,34 @@ def test_worker_sends_rows_of_any_queue(celery_worker, create_row, models, setti
     eventually(lambda: Job.objects.count() >= 2)
     worker.stop()
     assert get_progress(row) == (True, Job.objects.count())
+
+
+def test_copy_without_times_counts_its_entry(app, create_row, models, poll):
+    """A project's subclass of PeriodicTask may store the times in its own table."""
+    app.conf.beat_schedule = {"row": {"task": "report", "schedule": 3600}}
+    load()
+    row = create_row()
+    models.PeriodicTask.objects.update(interval=None)
+    assert poll() == []
+    run_jobs(schedules=True, through=1.5 * HOUR)
+    assert Job.objects.filter(schedule="row").count() == 1
+    assert get_progress(row) == (True, 1)
+
+
+def test_rows_that_fail_validation_are_run(create_row, models, poll):
+    imported = create_row("imported")
+    run_import()
+    Schedule.objects.filter(name="imported").pause(by="ann")
+    due = create_row("due", last_run_at=now() - DAY)
+    models.PeriodicTask.objects.update(expires=now() + DAY, expire_seconds=600)
+    assert poll() == ["due"]
+    assert [get_progress(due), get_progress(imported)] == [(True, 1), (False, 0)]
+    assert not Schedule.objects.filter(name="imported").exists()
+
+
+def test_list_shows_the_task_of_an_imported_row(create_row, capsys):
+    create_row(exchange="celery", routing_key="celery")
+    run_import()
+    assert Schedule.objects.get().task == SENDER_TASK_NAME
+    call_command("jobs", "schedules")
+    assert " report" in capsys.readouterr().out

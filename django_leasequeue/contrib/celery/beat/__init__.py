@@ -114,6 +114,13 @@ def send_periodic_task(
     return getattr(result, "id", "")
 
 
+def get_sent_task_name(schedule: Schedule) -> str | None:
+    """Return the task that a schedule of send_periodic_task() sends, or None if unknown."""
+    definition = schedule.kwargs.get("stored")
+    definition = definition or get_definitions(conf.get_app()).get(schedule.name)
+    return definition.get("task") if isinstance(definition, dict) else None
+
+
 def get_source(schedule: Schedule) -> str | None:
     """Return DECLARED, POLLED or IMPORTED, or None if a schedule doesn't come from Celery."""
     return (schedule.options.get("meta") or {}).get("beat")

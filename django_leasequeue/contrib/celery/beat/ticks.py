@@ -12,11 +12,11 @@ from django_leasequeue.contrib.celery import beat
 from django_leasequeue.contrib.celery.beat import rows, times
 from django_leasequeue.contrib.celery.conf import get_app, to_number
 from django_leasequeue.contrib.celery.messages import get_group_label
-from django_leasequeue.extensions import get_setting
+from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.extensions import NOT_DUE_PREFIX, get_setting
 from django_leasequeue.models import Schedule
 from django_leasequeue.signals import before_schedule
 
-_NOT_DUE_PREFIX = "Not due. Waiting since "
 _COPY_DESCRIPTION = (
     "While beat_schedule defines this task, only the field 'Enabled' has an effect."
 )
@@ -49,12 +49,16 @@ def prepare_tick(schedule: Schedule, tick: Any, **kwargs: Any) -> None:
     app = get_app()
     delay = max(0, (app.now().timestamp() - tick.at.timestamp()))
     deadline = to_number(app.conf.beat_cron_starting_deadline, "starting deadline")
+    wait = 0.0
     if source == beat.POLLED:
-        _decline_unless_due(app, schedule, tick)
+        wait = _decline_unless_due(app, schedule, tick)
     elif schedule.kind == "cron" and deadline is not None and delay > deadline:
         tick.decline("It was missed by more than beat_cron_starting_deadline.")
     if source != beat.IMPORTED and get_setting("CELERY_DATABASE_SCHEDULER"):
         _update_row(schedule, tick)
+    if wait > times.POLL_SECONDS and tick.decline_reason is None:
+        value = [tick.at.timestamp(), wait]
+        Record.objects.put({_get_wait_key(schedule): value}, wait)
     # Beat counts `expires` from when it sends the task, which is later after an outage.
     if "expires" in tick.options:
         tick.options["expires"] += delay
@@ -84,18 +88,29 @@ def _update_row(schedule: Schedule, tick: Any) -> None:
             rows.record_runs(row, 1, tick.at)
 
 
-def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> None:
+def _get_wait_key(schedule: Schedule) -> str:
+    return f"wait:{schedule.name}"
+
+
+def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> float:
+    """Decline a poll at which the entry isn't due. Return the seconds to wait after a run."""
     # The reason for declining a tick carries the time of the last run to the next poll. The
     # last job can't do that, because it may be pruned.
     last_run_at = schedule.last_tick or schedule.since
     was_declined = schedule.skipped_tick == schedule.last_tick
-    if was_declined and schedule.skipped_why.startswith(_NOT_DUE_PREFIX):
-        text = schedule.skipped_why.removeprefix(_NOT_DUE_PREFIX)
+    if was_declined and schedule.skipped_why.startswith(NOT_DUE_PREFIX):
+        text = schedule.skipped_why.removeprefix(NOT_DUE_PREFIX)
         last_run_at = datetime.fromisoformat(text)
     last_run_at = max(last_run_at, schedule.since)
+    run_at, wait = Record.objects.get_value(_get_wait_key(schedule)) or (None, 0)
+    is_waiting = (
+        run_at == last_run_at.timestamp() and tick.at.timestamp() < run_at + wait
+    )
     # During a deployment, this process may not know the entry.
-    definition = beat.get_definitions(app).get(schedule.name)
-    if definition is None or not times.is_due_at(
-        beat.make_entry(app, schedule.name, definition).schedule, last_run_at, tick.at
-    ):
-        tick.decline(f"{_NOT_DUE_PREFIX}{last_run_at.isoformat()}")
+    if not is_waiting and (definition := beat.get_definitions(app).get(schedule.name)):
+        entry = beat.make_entry(app, schedule.name, definition)
+        is_due, wait = times.ask_at(entry.schedule, last_run_at, tick.at)
+        if is_due:
+            return wait
+    tick.decline(f"{NOT_DUE_PREFIX}{last_run_at.isoformat()}")
+    return 0

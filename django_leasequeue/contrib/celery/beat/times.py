@@ -11,6 +11,8 @@ from django_leasequeue import cron, every
 # How often a schedule that has no translation, such as a solar one, is asked whether it is
 # due. The polls are aligned with the clock, so a time on a full minute is met exactly.
 POLL_SECONDS = 10
+# A wait outlives deployments, which may change the schedule that has asked for it.
+MAX_WAIT_SECONDS = 24 * 3600
 
 
 def has_translation(schedule: schedules.BaseSchedule) -> bool:
@@ -33,22 +35,31 @@ def translate(schedule: schedules.BaseSchedule, **options: Any) -> Any:
 
 
 def poll(**options: Any) -> Any:
-    """Return the cron() whose ticks are the times at which to call is_due_at()."""
+    """Return the cron() whose ticks are the times at which to call ask_at()."""
     return cron(f"*/{POLL_SECONDS} * * * * *", "UTC", **options)
 
 
-def is_due_at(
+def ask_at(
     schedule: schedules.BaseSchedule, last_run_at: datetime, now: datetime
-) -> bool:
-    """Ask a schedule whether it is due at the given time."""
+) -> tuple[bool, float]:
+    """Return whether a schedule is due at the given time, and the seconds to wait if so."""
     zone, nowfun = schedule.now().tzinfo, schedule.nowfun
     # With the real time, an event just after `now` would be due in this poll and again in
     # the next, whose `last_run_at` is `now`.
     schedule.nowfun = lambda: now.astimezone(zone)
     try:
-        return bool(schedule.is_due(last_run_at.astimezone(zone))[0])
+        is_due, seconds = schedule.is_due(last_run_at.astimezone(zone))
     finally:
         schedule.nowfun = nowfun
+    # Celery's own classes need no wait. After a late run, it would shift a relative interval.
+    is_builtin = type(schedule) in (
+        schedules.schedule,
+        schedules.crontab,
+        schedules.solar,
+    )
+    if is_builtin or not isinstance(seconds, int | float):
+        seconds = 0
+    return bool(is_due), min(seconds, MAX_WAIT_SECONDS)
 
 
 def get_whole_seconds(interval: schedules.schedule) -> int:
