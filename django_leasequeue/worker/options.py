@@ -5,8 +5,9 @@ models.
 """
 
 import json
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 
+from django_leasequeue import clock
 from django_leasequeue.conf.settings import WORKER_SETTING_MAXIMUMS
 from django_leasequeue.queues.queue_selection import QueueSelection
 
@@ -78,6 +79,12 @@ class WorkerOptions:
     # Whether to restart when the code changes.
     reload: bool = False
     verbosity: int = 1
+    # The `clock.now()` time at which the worker started, which may be long before the
+    # child. An older supervisor doesn't pass it, so its children use their own start.
+    started_at: float = field(default_factory=clock.now, compare=False)
+    # The `clock.now()` time before which a child's costly chores aren't due, because the
+    # child before it has just done them.
+    chores_due_at: float = 0.0
 
     def __post_init__(self) -> None:
         for name in ("processes", "threads", "async_tasks", *_OPTIONAL_LIMIT_FIELDS):
@@ -143,7 +150,7 @@ class WorkerOptions:
     @classmethod
     def from_json(cls, text: str) -> "WorkerOptions":
         """Deserialize the output of to_json(), ignoring unknown fields."""
-        field_names = {field.name for field in fields(cls)}
+        field_names = {option.name for option in fields(cls)}
         return cls(
             **{
                 key: value

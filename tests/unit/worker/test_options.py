@@ -1,7 +1,10 @@
 """Tests for the validation and serialization of WorkerOptions."""
 
+import json
+
 import pytest
 
+from django_leasequeue import clock
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.worker.options import WorkerOptions
 from tests.support.workers import options
@@ -11,6 +14,15 @@ def test_options_round_trip_through_json():
     original = options(queues="a,b", exclude="c", drain=True, stop_after=7)
     assert WorkerOptions.from_json(original.to_json()) == original
     assert original.selection == QueueSelection(("a", "b"), frozenset({"c"}))
+
+
+def test_child_of_an_older_supervisor_counts_from_its_own_start():
+    values = json.loads(options(started_at=1.5, chores_due_at=2.5).to_json())
+    assert WorkerOptions.from_json(json.dumps(values)).started_at == 1.5
+    del values["started_at"], values["chores_due_at"]
+    before = clock.now()
+    child = WorkerOptions.from_json(json.dumps(values))
+    assert child.chores_due_at <= before <= child.started_at
 
 
 @pytest.mark.parametrize(
