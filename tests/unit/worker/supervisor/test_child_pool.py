@@ -75,6 +75,20 @@ def test_retired_child_keeps_its_slot_busy():
     assert slot.is_idle is True
 
 
+def test_only_some_children_start_with_the_costly_chores(monkeypatch):
+    slot, worker_options = ChildSlot(1, None), options(max_jobs=1)
+
+    def build_at(time, worker_options=worker_options):
+        monkeypatch.setattr("django_leasequeue.clock.now", lambda: time)
+        return slot.build_child_options(worker_options)
+
+    children = [build_at(time) for time in (100, 101, 109, 110, 111)]
+    assert [child.chores_due_at for child in children] == [0, 110, 110, 0, 120]
+    assert {child.started_at for child in children} == {worker_options.started_at}
+    assert build_at(112, options(max_jobs=1, reload=True)).chores_due_at == 0
+    assert build_at(113, options()).chores_due_at == 0
+
+
 def test_max_jobs_is_randomized_to_stagger_replacements():
     slot = ChildSlot(1, None)
     numbers = {
