@@ -110,7 +110,7 @@ def declare(using: str, *, lasting: bool = True) -> Declared:
     """Save the schedules that are declared with @task, and return what changed.
 
     If `lasting` is True, also disable stored schedules that are no longer in any
-    worker's code. A process that has only just started should pass False.
+    worker's code. A worker that has only just started should pass False.
 
     Locked rows are skipped rather than waited for, because a row stays locked for as
     long as `before_schedule` receivers run. Database errors propagate.

@@ -94,26 +94,32 @@ class Scheduler(BackgroundChore):
     creates its job; see firing.py. The thread sleeps until the next schedule is due,
     but wakes up periodically to notice changes made by other processes. Running jobs
     never delay it.
+
+    `worker_age` is the seconds since the worker's start, which may precede that of this
+    process. The declared schedules are first stored at the `clock.now()` time `sync_at`.
     """
 
     # The maximum random delay before the first poll, which staggers workers that start together.
     _max_start_delay_seconds = 0.5
-    # Schedules that the code doesn't declare are disabled only after this many seconds,
-    # so that other workers can confirm them after an outage.
+    # Schedules that the code doesn't declare are disabled only once the worker is this many
+    # seconds old, so that other workers can confirm them after an outage.
     _disable_delay_seconds = CODE_CONFIRMATION_TIMEOUT.total_seconds()
     # How late a tick may be before it counts as missed.
     _missed_after = MISSED_RUN_THRESHOLD
 
-    def __init__(self, database: str) -> None:
+    def __init__(
+        self, database: str, worker_age: float = 0, sync_at: float = 0
+    ) -> None:
         super().__init__(
             self._check, 0, database, "check schedules", thread="leasequeue-ticker"
         )
         self.timeout = nullcontext()  # Each schedule gets a timeout of its own.
         self._poller_retry = DatabaseRetry("poll periodic tasks", database)
         self._statement_timeout = StatementTimeout(database)
-        self._started_at = clock.now()
+        self._worker_started_at = clock.now() - worker_age
+        self.run_in(random.uniform(0, self._max_start_delay_seconds) - worker_age)
         self._schedule_synchronizer = ScheduleSynchronizer(database)
-        self._next_sync_at = 0.0
+        self._next_sync_at = sync_at
         # When to retry each schedule that raised an error, as a clock.now() value by schedule id.
         self._failed_schedule_retry_times: dict[int, float] = {}
         # Maps the id of each schedule locked by another worker to its current backoff delay.
@@ -131,7 +137,6 @@ class Scheduler(BackgroundChore):
 
     def run_until_stopped(self) -> None:
         share_cache_and_backend_clients()
-        self.run_in(random.uniform(0, self._max_start_delay_seconds))
         super().run_until_stopped()
 
     def _check(self) -> None:
@@ -145,7 +150,7 @@ class Scheduler(BackgroundChore):
         """
         now = clock.now()
         if now >= self._next_sync_at:
-            lasting = now - self._started_at >= self._disable_delay_seconds
+            lasting = now - self._worker_started_at >= self._disable_delay_seconds
             with self._statement_timeout:
                 changes = self._schedule_synchronizer.step(lasting=lasting)
             if changes is not None:

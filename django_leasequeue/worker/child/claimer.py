@@ -85,6 +85,10 @@ class JobSource(Protocol):
     def close(self) -> None:
         """Clean up after the last claim."""
 
+    def continue_sweep(self) -> bool:
+        """Check the next batch of blocked jobs without claiming; return False if none is left."""
+        return False
+
 
 class Claimer(JobSource):
     """Claims jobs from the database for one worker, and recovers from failed claims.
@@ -111,6 +115,8 @@ class Claimer(JobSource):
             options.database, self._statement_timeout, supervisor_link
         )
         self._blocked_job_sweeper = BlockedJobSweeper(self._job_queryset)
+        self._blocked_job_sweeper.postpone_until(options.chores_due_at)
+        self._sweep_retry = DatabaseRetry("check for blocked jobs", options.database)
         self._claim_memory = db.ClaimMemory()
         self._started_at = clock.now()
         interval = (
@@ -207,6 +213,13 @@ class Claimer(JobSource):
         elif token is not None:
             self._supervisor_link.report_claimed_jobs(token, [])
         self._unanswered_claim_tracker.release_jobs()
+
+    def continue_sweep(self) -> bool:
+        if self._blocked_job_sweeper.is_in_progress:
+            with self._sweep_retry, self._statement_timeout:
+                self._blocked_job_sweeper.run()
+                return True
+        return False
 
     def _register_claim_token(self) -> UUID | None:
         """Return the token for the next claim, after making sure that the supervisor has it.
@@ -462,6 +475,10 @@ class BlockedJobSweeper(Chore):
         self._group_check = Chore(jobs.start_left_behind, _IDLE_KEY_CHECK_SECONDS)
         # The last concurrency key checked, or "" to start from the first.
         self._last_key = ""
+
+    @property
+    def is_in_progress(self) -> bool:
+        return bool(self._last_key)
 
     def _unblock_jobs(self, *, thorough: bool = False) -> None:
         """Check the next batch of keys, or all keys if `thorough` is true."""

@@ -2,7 +2,8 @@
 
 The loop claims as many jobs as can start immediately or very soon, until it is asked to
 stop or reaches its job limit. It then waits until the running jobs finish, the shutdown
-timeout expires, or an immediate shutdown is requested.
+timeout expires, or an immediate shutdown is requested. A process that is being replaced
+also finishes its chores.
 
 While the loop sleeps, a thread that has finished a job may take a turn for it: see
 execution/stand_in.py.
@@ -58,6 +59,11 @@ _LONG_JOB_SECONDS = 5.0
 _OUTCOME_FLUSH_SECONDS, _IMMEDIATE_OUTCOME_FLUSH_SECONDS = 5.0, 1.0
 # Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
 _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
+# Seconds for which a child that is being replaced stays for its unfinished chores. The
+# short limit applies if the costly ones aren't due, if the next child would have to wait,
+# and after an interrupted task.
+_FINISH_CHORES_SECONDS, _SHORT_FINISH_CHORES_SECONDS = 60.0, 0.25
+_FINISH_CHORES_POLL_SECONDS = 0.01
 # Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
 _TELEMETRY_FLUSH_SECONDS = 1.0
 # An upper bound on the total seconds spent waiting for threads when the loop shuts down.
@@ -111,7 +117,9 @@ class WorkerLoop:
         self._has_row_locks = connections[
             options.database
         ].features.has_select_for_update
-        self._isolation_policy = JobIsolationPolicy(options.suspects)
+        self._isolation_policy = JobIsolationPolicy(
+            options.suspects, looks_first=options.max_jobs == 1
+        )
         reachability = DatabaseReachability(options.database)
         self._claimer = claimer or Claimer(options, worker, link, reachability)
         self._executor = Executor(
@@ -127,7 +135,9 @@ class WorkerLoop:
         usage = UsageReporter(self._executor.measure_usage, link.report_usage)
         # Report before the process is ready, so that its first heartbeat has the numbers.
         self._executor.timeout_policy.deadline_thread.add(usage, usage.check())
-        self._dependency_checker = DependencyChecker(options.database)
+        self._dependency_checker = DependencyChecker(
+            options.database, options.chores_due_at
+        )
         self._share_sweeper = ShareSweeper(options, worker, held_runs.__len__)
         chores = self._list_chores()
         self._background_chores = [c for c in chores if isinstance(c, BackgroundChore)]
@@ -141,16 +151,18 @@ class WorkerLoop:
         # Skip the rest when the caller asked to run only one specific job.
         if options.job is not None:
             return chores
-        is_timed = options.duration is not None
-        if is_timed:
+        worker_age = clock.now() - options.started_at
+        if options.duration is not None:
             chores.append(TimedScheduler(database, options.start_interval, wake))
-        elif not options.drain:
-            chores.append(Scheduler(database))
+            pruner: Pruner = TimedPruner(database, worker, wake)
+        else:
+            if not options.drain:
+                chores.append(Scheduler(database, worker_age, options.chores_due_at))
+            pruner = Pruner(database, worker, worker_age)
+            pruner.postpone_until(options.chores_due_at)
         return [
             *chores,
-            TimedPruner(database, worker, wake)
-            if is_timed
-            else Pruner(database, worker),
+            pruner,
             self._dependency_checker,
             self._share_sweeper,
         ]
@@ -228,6 +240,12 @@ class WorkerLoop:
                 self._retire_after_max_jobs()
                 stall_watch.record_progress()
             self._stop_claiming()
+            if self._is_retiring:
+                # The next child may have to wait for this one's jobs, but chores must not.
+                self._wait_for_running_jobs(until=StopLevel.GRACEFUL)
+                self._finish_chores(stall_watch)
+            for chore in self._background_chores:
+                chore.stop()
             self._wait_for_running_jobs()
             stall_watch.extra_timeout_seconds = _MAX_SHUTDOWN_CLEANUP_SECONDS
             return self._close_executor()
@@ -243,6 +261,12 @@ class WorkerLoop:
             and self._jobs_until_stop != 0
             and not self._stop_state.process_replacement_reason
         )
+
+    @property
+    def _is_retiring(self) -> bool:
+        """Whether this process is to be replaced, while its worker keeps running."""
+        stop = self._stop_state
+        return bool(stop.process_replacement_reason) and not stop.is_requested
 
     def _take_turn(self) -> None:
         self._do_due_chores()
@@ -453,7 +477,7 @@ class WorkerLoop:
     # --- Shutdown
 
     def _stop_claiming(self) -> None:
-        """Hand over to other processes, and stop the chores that running jobs don't need."""
+        """Hand over to other processes."""
         self._idle_sleep.record_unavailable()
         if self._jobs_until_stop == 0:
             # Let a timed worker fire schedules and prune, however soon it reaches --stop-after.
@@ -461,19 +485,13 @@ class WorkerLoop:
                 self._do_due_chores()
                 self._sleep(self._choose_wait(_Turn(Found.NO_ROOM)))
         elif self._options.has_one_job_per_process:
-            # The next child must wait for this one's job, but schedules must not.
+            # The next child must wait for this one's job.
             self._wait_for_running_jobs(until=StopLevel.GRACEFUL)
-        for chore in self._background_chores:
-            chore.stop()
         # This process is going to be replaced, so tell the supervisor that it can
         # start the new one now. With --stop-after it has to wait, because the
         # number of jobs left for the new process is known only after this one
         # exits.
-        if (
-            self._stop_state.process_replacement_reason
-            and not self._stop_state.is_requested
-            and self._jobs_until_stop is None
-        ):
+        if self._is_retiring and self._jobs_until_stop is None:
             self._supervisor_link.report_stopped_claiming(
                 self._executor.timeout_policy.is_replacing_process
             )
@@ -486,7 +504,26 @@ class WorkerLoop:
             extra={"worker": self._worker_name},
         )
         self._claimer.close()
-        self._share_sweeper.close()
+        self._share_sweeper.close(is_retiring=self._is_retiring)
+
+    def _finish_chores(self, stall_watch: ThreadWatch) -> None:
+        """Let the chores finish their work. If each child started it over, none might."""
+        stop, began = self._stop_state, clock.now()
+        is_due = self._options.chores_due_at <= began
+        chores = [*self._background_chores, *(self._chores if is_due else ())]
+        while not stop.is_requested and (
+            (is_due and self._claimer.continue_sweep())
+            or any(chore.is_in_progress for chore in chores)
+        ):
+            may_stay = (
+                is_due and stop.can_be_replaced and not self.has_interrupted_a_task
+            )
+            limit = _FINISH_CHORES_SECONDS if may_stay else _SHORT_FINISH_CHORES_SECONDS
+            if clock.now() - began >= limit:
+                return
+            self._do_due_chores()
+            self._wakeup.sleep(_FINISH_CHORES_POLL_SECONDS)
+            stall_watch.record_progress()
 
     def _wait_for_running_jobs(self, until: StopLevel = StopLevel.IMMEDIATE) -> None:
         """Wait for running jobs until the shutdown timeout or a stop of the given level."""

@@ -11,6 +11,9 @@ from django_leasequeue.worker.connections.shared_connections import share_connec
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 
+# A background chore that is due again within this many seconds is between two steps.
+_MAX_STEP_PAUSE_SECONDS = 0.005
+
 
 class Chore:
     """A function that is due at once, and then every `interval` seconds while `is_needed()`.
@@ -45,6 +48,11 @@ class Chore:
         return self._retry is not None and self._retry.is_failing
 
     @property
+    def is_in_progress(self) -> bool:
+        """Whether the chore has unfinished work, which the next process would start over."""
+        return False
+
+    @property
     def seconds_until_due(self) -> float:
         """Seconds until the next run: 0 if the chore is due, and infinite if it isn't needed."""
         return max(self._due_at - clock.now(), 0) if self.is_needed() else inf
@@ -56,6 +64,10 @@ class Chore:
     def run_within(self, seconds: float) -> None:
         """Bring the next run forward, unless it is due within `seconds` anyway."""
         self._due_at = min(self._due_at, clock.now() + seconds)
+
+    def postpone_until(self, time: float) -> None:
+        """Delay the next run, unless it is due after this `clock.now()` time anyway."""
+        self._due_at = max(self._due_at, time)
 
     def run_if_due(self) -> None:
         if self._due_at <= clock.now() and self.seconds_until_due == 0:
@@ -109,7 +121,19 @@ class BackgroundChore(Chore, BackgroundThread):
     ) -> None:
         Chore.__init__(self, function, interval, database, action)
         BackgroundThread.__init__(self, thread)
-        self._database = database
+        self._database, self._is_running = database, False
+
+    @property
+    def is_in_progress(self) -> bool:
+        is_due = self.seconds_until_due <= _MAX_STEP_PAUSE_SECONDS
+        return (is_due or self._is_running) and self._thread.is_alive()
+
+    def run(self, **kwargs: Any) -> Any:
+        self._is_running = True
+        try:
+            return super().run(**kwargs)
+        finally:
+            self._is_running = False
 
     def run_until_stopped(self) -> None:
         with share_connections(self._database):

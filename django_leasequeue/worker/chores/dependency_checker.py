@@ -30,7 +30,7 @@ class DependencyChecker(Chore):
     outcome has left jobs waiting. All other checks are a safety net.
     """
 
-    def __init__(self, database: str) -> None:
+    def __init__(self, database: str, first_scan_at: float = 0.0) -> None:
         action = "unblock jobs that were waiting for a group"
         super().__init__(self.unblock_ready_jobs, _CHECK_SECONDS, database, action)
         self._database = database
@@ -41,7 +41,12 @@ class DependencyChecker(Chore):
         # Whether a check is due as soon as the pause after the last one has ended.
         self._is_check_needed = False
         # When to start or resume the periodic scan of all jobs that wait for other jobs.
-        self._next_full_scan_at = 0.0
+        self._next_full_scan_at = first_scan_at
+
+    @property
+    def is_in_progress(self) -> bool:
+        state = self._check_state
+        return bool(state.last_checked_group or state.backlog.last_scanned_job_id)
 
     @property
     def has_newly_finished_jobs(self) -> bool:

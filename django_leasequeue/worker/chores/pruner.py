@@ -108,12 +108,12 @@ class Pruner(BackgroundChore):
     it is killed, another worker takes over when the lease expires.
     """
 
-    def __init__(self, database: str, worker: str) -> None:
+    def __init__(self, database: str, worker: str, worker_age: float = 0) -> None:
         super().__init__(
             self._run_due_maintenance, 0, database, "prune", thread="leasequeue-pruner"
         )
         self.timeout = nullcontext()
-        self._schedule_next_check()
+        self._schedule_next_check(seconds_waited=worker_age)
         self._maintenance_lease = MaintenanceLease(
             "prune", worker, database, _PRUNE_LEASE_SECONDS
         )
@@ -122,9 +122,9 @@ class Pruner(BackgroundChore):
         self._finished_job_counter = FinishedJobCounter(database, worker)
         self._next_lease_renewal_at = self._batch_started_at = 0.0
 
-    def _schedule_next_check(self) -> None:
+    def _schedule_next_check(self, seconds_waited: float = 0) -> None:
         # Wait a random time, so that workers started together don't all check together.
-        self.run_in(random.uniform(0.5, 1) * _PRUNE_INTERVAL_SECONDS)
+        self.run_in(random.uniform(0.5, 1) * _PRUNE_INTERVAL_SECONDS - seconds_waited)
 
     def _run_due_maintenance(self) -> None:
         # Count finished jobs before pruning deletes them.

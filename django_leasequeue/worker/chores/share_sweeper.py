@@ -56,7 +56,7 @@ class ShareSweeper(Chore):
             for task in map(registry.get, registry.get_task_names())
         )
         self._may_have_due_jobs = True
-        self._has_claimed = False
+        self._has_claimed = self._is_retiring = False
         # When this process last wrote the lease, or None if it doesn't hold it.
         self._leased_at: float | None = None
         # The sweep in progress, and the seconds that it has spent on reading.
@@ -78,20 +78,28 @@ class ShareSweeper(Chore):
         self._may_have_due_jobs |= bool(self._is_busy())
         super().run_if_due()
 
-    def close(self) -> None:
-        """Stop sweeping, and let another process take over at once."""
+    def close(self, *, is_retiring: bool = False) -> None:
+        """Stop sweeping, and let another process take over.
+
+        A process that is being replaced may have learned of shares only from its last
+        claim. So it does a sweep that is due, and the next process keeps the pause.
+        """
+        self._is_retiring, pause = is_retiring, 0.0
+        if is_retiring:
+            self.run_if_due()
+            pause = self.seconds_until_due
         self._is_allowed = False
         if self._leased_at is not None:
-            self.run(final=True)
+            self.run(final=True, pause=pause)
 
-    def _sweep(self, *, final: bool = False) -> None:
-        """Start or continue a sweep, or give up the lease."""
+    def _sweep(self, *, final: bool = False, pause: float = 0) -> None:
+        """Start or continue a sweep, or give up the lease until `pause` has passed."""
         if final and self._sweeper.has_slow_limits:
             # The next process can't tell whether these limits have sped up.
             self._run_steps(_MAX_SLICE_SECONDS)
         if final or (self._steps is None and not self._may_have_due_jobs):
             self._leased_at = None
-            self._lease.release(0)
+            self._lease.release(pause)
         elif self._hold_lease():
             self._run_steps(self._get_slice_seconds())
         else:
@@ -103,7 +111,7 @@ class ShareSweeper(Chore):
         self.run_in(max(self.seconds_until_due, _PAUSE_SECONDS))
 
     def _get_slice_seconds(self) -> float:
-        if not self._has_claimed:
+        if self._is_retiring or not self._has_claimed:
             return _MAX_SLICE_SECONDS
         is_urgent = self._sweeper.is_short_of_turns
         return _URGENT_SLICE_SECONDS if is_urgent else _SLICE_SECONDS

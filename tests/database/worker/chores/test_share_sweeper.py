@@ -59,6 +59,16 @@ def test_worker_sends_nothing_until_its_queues_have_shares():
     assert count_turns() == 2
 
 
+def test_next_process_keeps_the_pause_after_a_sweep(monkeypatch):
+    monkeypatch.setattr(share_sweeper, "_PAUSE_SECONDS", 3600)
+    flood("a", 2), flood("b")
+    create_sweeper().close(is_retiring=True)
+    turns = count_turns()
+    flood("c", 2)
+    create_sweeper().run_if_due()
+    assert count_turns() == turns > 0
+
+
 def test_idle_worker_stops_sweeping(clock):
     sweeper = create_sweeper()
     flood("a", delay=3600)

@@ -1,0 +1,23 @@
+"""Short intervals and tiny batches for a worker's chores. Only workers load this module.
+
+The waits stay longer than the life of a child that runs one empty job.
+"""
+
+import os
+
+from django_leasequeue.concurrency import slots
+from django_leasequeue.schedules import declarations
+from django_leasequeue.schedules.scheduler import Scheduler
+from django_leasequeue.worker.chores import dependency_checker, pruner
+from django_leasequeue.worker.supervisor import child_pool
+from django_leasequeue.workflows import followers, groups
+
+pruner._PRUNE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_PRUNE", 4))
+Scheduler._disable_delay_seconds = float(os.environ.get("LEASEQUEUE_TEST_DISABLE", 3))
+child_pool._CHORE_ROUND_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_ROUND", 0))
+
+slots.KEY_BATCH_SIZE = 1
+declarations.SCHEDULE_SYNC_BATCH_SIZE = 1
+followers.BATCH_SIZE = groups.MAX_GROUPS_PER_CHECK = 1
+dependency_checker._MAX_DEPENDENT_CHECK_SECONDS = 0
+dependency_checker._CHECK_SECONDS = 0.01
