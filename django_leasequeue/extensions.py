@@ -171,7 +171,8 @@ def add_polling_task(name: str) -> None:
     """Declare that the task with this name snoozes or retries until other jobs have run.
 
     Those jobs may be dispatched later. So eager mode doesn't repeat such a job at once,
-    but leaves it pending and runs it again after other jobs.
+    but leaves it pending and runs it again after other jobs. A run that snoozes doesn't
+    count against --max-jobs.
     """
     immediate.polling_task_names.add(name)
 

@@ -19,8 +19,10 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
+from django_leasequeue.jobs.dispatch.immediate import polling_task_names
 from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.jobs.rows import events
+from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
 from django_leasequeue.signals import worker_started, worker_stopped
@@ -38,7 +40,7 @@ from django_leasequeue.worker.connections.database_outage import DatabaseReachab
 from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.execution.deadlocks import DeadlockDetector
 from django_leasequeue.worker.execution.executor import Executor
-from django_leasequeue.worker.execution.runs import HeldRuns
+from django_leasequeue.worker.execution.runs import HeldRuns, Run
 from django_leasequeue.worker.execution.thread_pool import ThreadPool
 from django_leasequeue.worker.liveness import StallDetectionPause, ThreadWatch
 from django_leasequeue.worker.messages import SupervisorLink
@@ -114,6 +116,8 @@ class WorkerLoop:
         # causes this process to be replaced. None means no limit.
         self._jobs_until_stop = options.stop_after
         self._jobs_until_process_restart = options.max_jobs
+        # The runs of polling tasks, which count against --max-jobs unless they snooze.
+        self._polling_runs: list[Run] = []
         self._has_row_locks = connections[
             options.database
         ].features.has_select_for_update
@@ -369,10 +373,10 @@ class WorkerLoop:
     def _start_jobs(self, turn: _Turn) -> _Turn:
         """Start the claimed jobs. Return the turn, as NO_ROOM if they fill this process."""
         if (claim := turn.claim) is not None:
-            self._executor.start_jobs(claim.jobs, turn.batch_seconds)
+            runs = self._executor.start_jobs(claim.jobs, turn.batch_seconds)
             self._idle_sleep.record_jobs_found(-(claim.seconds_until_due or 0))
             self._poll_backoff.reset()
-            self._count_towards_job_limits(len(claim.jobs))
+            self._count_towards_job_limits(runs)
         if (
             turn.found is Found.ENOUGH_JOBS
             and not self._executor.get_max_jobs_to_claim()
@@ -432,28 +436,41 @@ class WorkerLoop:
             time.sleep(seconds)
         return False
 
-    def _count_towards_job_limits(self, claimed: int) -> None:
+    def _count_towards_job_limits(self, runs: list[Run]) -> None:
         """Count claimed jobs against --stop-after and --max-jobs."""
         if self._jobs_until_stop is not None:
-            self._jobs_until_stop = max(self._jobs_until_stop - claimed, 0)
+            self._jobs_until_stop = max(self._jobs_until_stop - len(runs), 0)
         if self._jobs_until_process_restart is not None:
             self._jobs_until_process_restart = max(
-                self._jobs_until_process_restart - claimed, 0
+                self._jobs_until_process_restart - len(runs), 0
             )
+            self._polling_runs += [r for r in runs if r.job.task in polling_task_names]
             self._retire_after_max_jobs()
 
     def _retire_after_max_jobs(self) -> None:
         """Retire at --max-jobs, unless the next child would have to wait for running jobs."""
         stop, max_jobs = self._stop_state, self._options.max_jobs
+        if self._jobs_until_process_restart is None:
+            return
+        for run in self._polling_runs.copy():
+            if self._held_runs.get_run(run.job.token, run.job.id) is not run:
+                self._polling_runs.remove(run)
+                if isinstance(run.stored_outcome, Snoozed):
+                    self._jobs_until_process_restart += 1
         # --max-jobs 1 promises each job a fresh process.
-        if self._jobs_until_process_restart == 0 and (
-            stop.can_be_replaced or not self._held_runs or max_jobs == 1
+        if (
+            self._jobs_until_process_restart == 0
+            and not self._polling_runs
+            and (stop.can_be_replaced or not self._held_runs or max_jobs == 1)
         ):
             stop.retire(f"it has run {max_jobs} jobs")
 
     def _get_jobs_left_in_process(self) -> int | None:
         """Return how many more jobs --max-jobs allows, or None for any number."""
-        if self._jobs_until_process_restart == 0 and any(
+        may_exceed = (
+            self._jobs_until_process_restart == 0 and self._options.max_jobs != 1
+        )
+        if may_exceed and any(
             clock.now() - run.received_at >= _LONG_JOB_SECONDS
             for run in self._held_runs.get_runs_without_locking()
         ):

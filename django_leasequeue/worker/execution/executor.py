@@ -247,10 +247,11 @@ class Executor:
         )
         return self._prefetch_estimator.get_prefetch_count(min(fractions))
 
-    def start_jobs(self, jobs: list[ClaimedJob], batch_seconds: float = 0) -> None:
+    def start_jobs(self, jobs: list[ClaimedJob], batch_seconds: float = 0) -> list[Run]:
         """Queue claimed jobs for execution, or release them if this process is stopping.
 
-        Their outcomes are stored with one write if all arrive within `batch_seconds`.
+        Return their runs. Their outcomes are stored with one write if all arrive within
+        `batch_seconds`.
         """
         now = clock.now()
         runs = [self._create_run(job, now) for job in jobs]
@@ -258,7 +259,7 @@ class Executor:
         if self._is_stopping_or_retiring:
             for run in runs:
                 self._submit_outcome(run, Released())
-            return
+            return runs
         # With PREFETCH off, an outcome is never delayed, since another job may crash the process.
         if batch_seconds and self._is_prefetch_enabled:
             # An atomic task stores its own success.
@@ -271,6 +272,7 @@ class Executor:
         if async_runs:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)
+        return runs
 
     def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait up to `seconds` for a condition on the free capacity or the held jobs.

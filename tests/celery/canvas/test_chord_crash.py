@@ -1,9 +1,10 @@
-"""A real worker is killed in the middle of a chord."""
+"""A real worker is killed, or replaces its children, in the middle of a chord."""
 
 import pytest
 from celery import chord
 from celery.exceptions import ChordError
 
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from tests.celery.shop import worker_tasks
 from tests.celery.shop.tasks import echo
@@ -62,3 +63,20 @@ def test_chord_without_acks_late_fails_and_calls_its_errback(
     assert Job.objects.filter(task=echo.name).count() == 2
     assert announcement.wait() == "errback"
     assert announcement.is_silent()
+
+
+@pytest.mark.parametrize("threads", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_polls_of_a_chord_do_not_count_against_max_jobs(celery_worker, threads):
+    header = [echo.s("header").set(countdown=3600)]
+    result = chord(header, echo.s()).apply_async(interval=0.05)
+    unlock = Job.objects.filter(task="celery.chord_unlock")
+    arguments = "--processes=1", "--max-jobs=1", f"--threads={threads}"
+    worker = celery_worker(*arguments, celery=worker_tasks.SETTINGS)
+    eventually(lambda: unlock.get().claims > 3)
+    assert worker.output.count("worker_process_init") == 1
+
+    Job.objects.filter(task=echo.name).update(run_at=DatabaseNow())
+    assert result.get(DEADLINE) == ["header"]
+    eventually(lambda: not Job.objects.filter(finished_at=None).exists())
+    # The header, the poll that sends the body, and the body each use up a child.
+    eventually(lambda: worker.output.count("it has run 1 jobs") == 3)
