@@ -7,6 +7,7 @@ from typing import Any
 
 from django_leasequeue import clock
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
+from django_leasequeue.worker.connections.job_connections import close_other_connections
 from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
@@ -133,6 +134,9 @@ class BackgroundChore(Chore, BackgroundThread):
         try:
             return super().run(**kwargs)
         finally:
+            # The project's code may have used any alias, and nothing else would notice
+            # that such a connection is lost.
+            close_other_connections(self._database)
             self._is_running = False
 
     def run_until_stopped(self) -> None:
