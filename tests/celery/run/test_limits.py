@@ -1,5 +1,6 @@
 """Time limits and revoke(terminate=True), in the test's process. See also test_workers.py."""
 
+import logging
 import time
 from contextlib import suppress
 from traceback import format_stack
@@ -8,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from celery import signals
 from celery.exceptions import Ignore, SoftTimeLimitExceeded, TimeLimitExceeded
+from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.contrib.celery import registration
@@ -71,6 +73,28 @@ def test_soft_limit_that_is_not_caught_fails_the_task(celery_task, work_for):
 
     result = export.delay()
     assert (run_all(), type(result.result)) == (["failed"], SoftTimeLimitExceeded)
+
+
+def test_watcher_closes_the_connection_of_a_log_handler(
+    celery_task, work_for, monkeypatch
+):
+    used = []
+
+    class DatabaseHandler(logging.Handler):
+        def emit(self, record):
+            connections["default"].ensure_connection()
+            used.append(connections["default"])
+
+    logger = logging.getLogger("celery.worker.request")
+    monkeypatch.setattr(logger, "handlers", [DatabaseHandler(logging.WARNING)])
+
+    @celery_task(soft_time_limit=5)
+    def slow():
+        work_for(5)
+
+    slow.delay()
+    run_all()
+    eventually(lambda: used and used[0].connection is None)
 
 
 def test_soft_limit_can_cause_a_retry(celery_task, work_for):

@@ -5,13 +5,13 @@ import os
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.worker.request import Request
-from django.db import connections
+from django.db import Error, connections
 
 from django_leasequeue import clock
 from django_leasequeue.contrib.celery import control
@@ -52,10 +52,7 @@ class _WatchedRun:
             if context.interrupt(SoftTimeLimitExceeded):
                 self.request.on_timeout(True, limit)
         if context.cancel_requested and not self.has_seen_cancel_request:
-            try:
-                revocation = control.get_revocation(self.run.message)
-            finally:
-                connections.close_all()
+            revocation = control.get_revocation(self.run.message)
             self.has_seen_cancel_request = True
             # A cancel in the admin has no revocation, and lets the task finish.
             if revocation is not None and revocation["terminate"]:
@@ -84,6 +81,9 @@ class _Watcher:
                     watched.check()
                 except Exception:
                     logger.exception("Could not check %s.", watched.request.id)
+            # The project's log handlers may have connected too, to any database.
+            with suppress(Error):
+                connections.close_all()
 
 
 @cache
