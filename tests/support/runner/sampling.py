@@ -39,7 +39,7 @@ PROMISES = [
 # README's "What it does", by the examples of each guide, and its quick start.
 FEATURES = ["manual/", "celery/test_docs.py", "crash/test_readme.py"]
 UPGRADE = ["crash/test_released.py::test_old_rows_survive_upgrade"]
-# The tests of PROMISES in test_sigkill.py, and test_half_open.py, have PRELOAD as a parameter.
+# Forked children. The prefixes for test_half_open.py and test_sigkill.py include their repetitions.
 PRELOAD = [
     "crash/test_half_open.py::test_outcome_is_stored_although",
     "crash/test_preload.py::test_children_share_no",
