@@ -207,7 +207,11 @@ class Session:
         if self.options.matrix and not self.options.chosen:
             for kind in dict.fromkeys(map(server_kind, self.options.db)):
                 command = [self.installer.newest_python, *CHAOS_BENCHMARK, "--db", kind]
-                add("others", suite_runs.Run(f"chaos {kind}", command, is_pytest=False))
+                for flags in ([], ["--preload"]):
+                    name = " ".join(["chaos", kind, *flags])
+                    add(
+                        "others", suite_runs.Run(name, command + flags, is_pytest=False)
+                    )
             clusters = {
                 name: "group" for name in running if server_kind(name) == "mysql"
             }

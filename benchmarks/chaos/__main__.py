@@ -4,7 +4,8 @@ Two dispatchers that use dedup ids and three supervisors with two children each 
 temporary, durable database server. Every second or two a random fault is injected: a
 child or a supervisor is killed, processes are frozen for longer than the lease,
 connections are closed or their traffic is dropped, the database server is killed and
-restarted, or rows are locked for longer than the lease.
+restarted, or rows are locked for longer than the lease. With --preload, the workers fork
+their children, and fork servers are killed too.
 
 Then the faults stop, and once all jobs have finished every row is checked: no job is
 lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
@@ -41,6 +42,7 @@ def main(arguments=None):
     parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
+    parser.add_argument("--preload", action="store_true", help="pass it to runjobs")
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
     with (
@@ -60,7 +62,9 @@ def _run(options, db_settings, server, directory):
     with contextlib.ExitStack() as stack:
         workers = []
         for number in range(3):
-            workers.append(Worker(number, db_settings, directory))
+            workers.append(
+                Worker(number, db_settings, directory, preload=options.preload)
+            )
             stack.callback(workers[-1].close)
         dispatchers = [_start_dispatcher(directory, options.seed + n) for n in range(2)]
         for process in dispatchers:
@@ -97,7 +101,7 @@ def _run(options, db_settings, server, directory):
                 print(f"--- Worker {worker.number}:\n{worker.output()[-20000:]}")
     _print_results(
         options,
-        killer.fault_counts,
+        killer,
         verdict.collect_counts(),
         unknown,
         seconds,
@@ -116,7 +120,7 @@ def _start_dispatcher(directory, seed):
     )
 
 
-def _print_results(options, faults, figures, unknown, seconds, problems):
+def _print_results(options, killer, figures, unknown, seconds, problems):
     cells = [
         options.db,
         f"{options.seconds:g}",
@@ -125,14 +129,20 @@ def _print_results(options, faults, figures, unknown, seconds, problems):
         figures["recoveries"],
         figures["max_recoveries"],
         unknown,
-        ", ".join(f"{n} {fault}" for fault, n in sorted(faults.items())),
+        _format_counts(killer.fault_counts),
         f"{seconds:.1f}",
         len(problems),
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
+    if options.preload:
+        print(f"Children killed or frozen: {_format_counts(killer.child_counts)}.")
     print(f"Seed {options.seed}.")
     for text in problems[:20]:
         print(text)
+
+
+def _format_counts(counts):
+    return ", ".join(f"{n} {name}" for name, n in sorted(counts.items())) or "none"
 
 
 if __name__ == "__main__":

@@ -25,6 +25,8 @@ class FaultInjector:
         self._workers, self._server = workers, server
         self._rng = random.Random(seed)
         self.fault_counts = Counter()
+        # How many children of each kind were frozen, or killed without their supervisor.
+        self.child_counts = Counter()
         self._threads = []
         self._faults = [
             self.kill_child,
@@ -34,6 +36,8 @@ class FaultInjector:
         ]
         if server is not None:
             self._faults += [self.cut, self.drop_traffic, self.kill_server]
+        if any(worker.preload for worker in workers):
+            self._faults.append(self.kill_fork_server)
 
     def run(self, seconds):
         """Inject faults for `seconds`. Raise AssertionError if a worker exits unexpectedly."""
@@ -80,8 +84,33 @@ class FaultInjector:
         """Send SIGKILL to one of the worker's child processes."""
         children = worker.children()
         if children:
-            worker.signal(signal.SIGKILL, [self._rng.choice(children)])
+            self._kill_child(worker, self._rng.choice(children))
         return bool(children)
+
+    def _kill_child(self, worker, pid):
+        if kind := worker.child_kinds().get(pid):
+            worker.signal(signal.SIGKILL, [pid])
+            self.child_counts[kind] += 1
+
+    def kill_fork_server(self, worker):
+        """Send SIGKILL to the fork server of any worker, and later to one of its orphans.
+
+        A worker gets a new fork server only with a new supervisor. The last one is
+        therefore spared, or most of a run would test workers without one.
+        """
+        forking = [w for w in self._workers if "forked" in w.child_kinds().values()]
+        if len(forking) < 2:
+            return False
+        worker = self._rng.choice(forking)
+        fork_server, children = worker.fork_server(), worker.children()
+        if not (fork_server and children):
+            return False
+        worker.signal(signal.SIGKILL, [fork_server])
+        # In a short run, kill_child() alone might never choose an orphan.
+        orphan = self._rng.choice(children)
+        seconds = self._rng.uniform(*FAULT_INTERVAL_SECONDS)
+        self._run_later(seconds, lambda: self._kill_child(worker, orphan))
+        return True
 
     def kill_supervisor(self, worker):
         """Send SIGKILL to the worker's supervisor and, half of the time, to its children."""
@@ -93,12 +122,15 @@ class FaultInjector:
         return True
 
     def freeze(self, worker):
-        """Suspend a child, the supervisor or all of them with SIGSTOP until the lease expires."""
+        """Suspend a child, the supervisor or the whole worker until the lease expires."""
         if worker.restart_at is not None:
             return False
-        family = [*worker.children(), worker.process.pid]
-        chosen = self._rng.choice([family, family[:1], family[-1:]])
+        kinds = worker.child_kinds()
+        family = [*kinds, worker.process.pid]
+        everything = [*family, pid] if (pid := worker.fork_server()) else family
+        chosen = self._rng.choice([everything, family[:1], family[-1:]])
         worker.signal(signal.SIGSTOP, chosen)
+        self.child_counts.update(kinds[pid] for pid in chosen if pid in kinds)
         self._run_later(FREEZE_SECONDS, lambda: worker.signal(signal.SIGCONT, chosen))
         return True
 

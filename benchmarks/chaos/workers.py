@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -24,13 +25,16 @@ SETTINGS = json.dumps(
         "MAX_RECOVERIES": 1000,
     }
 )
+FORK_SERVER_LOG_LINE = re.compile(r"in the fork server, process (\d+)\.")
 
 
 class Worker:
     """A supervisor with two children, with its own process group and database proxy."""
 
-    def __init__(self, number, db_settings, directory, settings=SETTINGS):
-        self.number = number
+    def __init__(
+        self, number, db_settings, directory, settings=SETTINGS, preload=False
+    ):
+        self.number, self.preload = number, preload
         self.proxy, direct = None, db_settings
         if "PORT" in db_settings:
             self.proxy = Proxy(db_settings["HOST"], int(db_settings["PORT"]))
@@ -48,6 +52,8 @@ class Worker:
 
     def start(self):
         command = [sys.executable, "-m", "django", "runjobs"]
+        if self.preload:
+            command.append("--preload")
         with self._log.open("ab") as log:
             self._log_offset = log.tell()
             self.process = subprocess.Popen(
@@ -74,13 +80,44 @@ class Worker:
 
     def children(self):
         """Return the PIDs of the supervisor's live child processes."""
-        pids = []
+        return list(self.child_kinds())
+
+    def child_kinds(self):
+        """Map the PID of each live child to "spawned", "forked" or "orphaned".
+
+        An orphaned child has outlived the fork server.
+        """
+        fork_server = self._read_fork_server_pid()
+        if self.preload and fork_server is None:
+            return {}  # The fork server may exist already, but no child does.
+        kinds = {self.process.pid: "spawned", fork_server: "forked"}
+        return {
+            pid: kinds.get(parent, "orphaned")
+            for pid, parent in self._read_parents().items()
+            if pid not in (self.process.pid, fork_server)
+        }
+
+    def fork_server(self):
+        """Return the PID of the supervisor's fork server, or None if none is alive."""
+        pid = self._read_fork_server_pid()
+        return pid if pid in self._read_parents() else None
+
+    def _read_fork_server_pid(self):
+        match = FORK_SERVER_LOG_LINE.search(self.output(self._log_offset))
+        return int(match[1]) if match else None
+
+    def _read_parents(self):
+        """Map each live process of a running worker to its parent."""
+        if self.restart_at is not None:
+            return {}
+        parents = {}
         for stat in Path("/proc").glob("[0-9]*/stat"):
             with contextlib.suppress(OSError):
-                state, parent = stat.read_text().rpartition(")")[2].split()[:2]
-                if int(parent) == self.process.pid and state != "Z":
-                    pids.append(int(stat.parent.name))
-        return pids
+                state, parent, group = stat.read_text().rpartition(")")[2].split()[:3]
+                # An orphan gets another parent, but stays in the process group.
+                if int(group) == self.process.pid and state != "Z":
+                    parents[int(stat.parent.name)] = int(parent)
+        return parents
 
     def kill(self, restart_at):
         """Kill the supervisor but not its children, and schedule a restart at `restart_at`."""

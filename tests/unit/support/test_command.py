@@ -132,6 +132,16 @@ def test_matrix_includes_chaos_tests_and_all_checks():
     assert not {"chaos sqlite", "docs"} & set(planned_run_names("--checks"))
 
 
+@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql", "mariadb"])
+def test_matrix_runs_chaos_test_with_and_without_preloading(kind):
+    session = create_session(["--matrix"], 11, 13)
+    session.plan({})
+    commands = {run.name: run.command for run in session.runs}
+    plain = commands[f"chaos {kind}"]
+    assert plain[-2:] == ["--db", kind]
+    assert commands[f"chaos {kind} --preload"] == [*plain, "--preload"]
+
+
 @pytest.mark.parametrize("flag", ["--checks", "--matrix"])
 def test_browser_and_project_tests_run_with_the_checks(flag):
     slow = {"3.13 6.1 sqlite browser", "3.13 6.1 sqlite projects"}
