@@ -67,6 +67,11 @@ class StartRecords:
         return len(self._files())
 
     @property
+    def pids(self) -> set[int]:
+        """The PIDs of the processes that have reached their first job."""
+        return {int(file.suffix[1:]) for file in self._files()}
+
+    @property
     def count(self) -> int:
         """The number of jobs that have started."""
         return sum(file.stat().st_size for file in self._files()) // RECORD.size

@@ -36,6 +36,11 @@ class RunningWorkers:
         """The PIDs of the started processes, not including their children."""
         return [process.pid for process in self._processes]
 
+    @property
+    def all_pids(self) -> set[int]:
+        """The PIDs of the started processes and their descendants."""
+        return set(self._stats())
+
     def wait_for(
         self, condition: Callable[[], bool], seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> None:
@@ -59,21 +64,30 @@ class RunningWorkers:
 
     def memory(self) -> int:
         """Return the total resident memory of the workers and their children, in bytes."""
-        pages = sum(int(fields[21]) for fields in self._stats())
+        pages = sum(int(fields[21]) for fields in self._stats().values())
         return pages * os.sysconf("SC_PAGE_SIZE")
+
+    def proportional_memory(self) -> int:
+        """Like `memory()`, but divide each page among the processes that share it (PSS)."""
+        texts = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in self.all_pids)
+        return 1024 * sum(int(text.partition("Pss:")[2].split()[0]) for text in texts)
 
     def cpu_seconds(self) -> float:
         """Return the total user and system CPU time of the workers and their children."""
-        ticks = sum(int(fields[11]) + int(fields[12]) for fields in self._stats())
+        ticks = sum(
+            int(fields[11]) + int(fields[12]) for fields in self._stats().values()
+        )
         return ticks / os.sysconf("SC_CLK_TCK")
 
-    def _stats(self) -> Iterator[list[str]]:
+    def _stats(self) -> dict[int, list[str]]:
+        stats = {}
         sessions = {process.pid for process in self._processes}
         for stat in Path("/proc").glob("[0-9]*/stat"):
             with contextlib.suppress(OSError):
                 fields = stat.read_text().rpartition(")")[2].split()
                 if int(fields[3]) in sessions:
-                    yield fields
+                    stats[int(stat.parent.name)] = fields
+        return stats
 
 
 @contextlib.contextmanager

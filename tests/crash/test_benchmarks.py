@@ -6,15 +6,20 @@ Each measurement must produce a figure, and no job may run twice.
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 from django.conf import settings
 
+from benchmarks.chaos.workers import Worker
+from benchmarks.database import temporary_database
 from benchmarks.job_cost.kinds import KINDS
 from benchmarks.optimizations import OPTIMIZATIONS
 from benchmarks.peers.system import load_system
+from tests.support.helpers import eventually
 from tests.support.processes import ROOT
 
 
@@ -261,3 +266,45 @@ def test_on_call_benchmark():
 def test_startup_benchmark():
     table = run_benchmark("startup", "--turns", "1", "--only", "migrate").stdout
     assert re.search(r"\n\| migrate( \| [\d.]+ s){2} \| [\d.]+ \| [1-9]", table), table
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="Requires Linux")
+def test_preload_benchmark():
+    options = ["--turns=1", "--modules=5", "--memory-jobs=20", "--cpu-jobs=4"]
+    result = run_benchmark("preload", "--db", settings.DATABASE, *options)
+    workers = ["runjobs", "runjobs --preload"]
+    if commands := load_system("celery").missing_install_commands():
+        assert f"Celery is skipped: {commands[0]}" in result.stderr
+    else:
+        workers.append("Celery with beat")
+    rows = re.findall(r"^\| (.+) \| ([\d,]+) \| ([\d.]+) \|$", result.stdout, re.M)
+    assert [name for name, _, _ in rows] == workers
+    plain, preloaded = (float(seconds) for _, _, seconds in rows[:2])
+    assert 0 < preloaded < plain
+    assert re.search(r"\n\| memory \| runjobs \| 0\.\d+ \| at most 0.4", result.stdout)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="Requires Linux")
+@pytest.mark.skipif(settings.DATABASE != "sqlite", reason="Always uses SQLite")
+def test_chaos_worker_tells_children_from_the_fork_server(tmp_path):
+    with (
+        temporary_database("sqlite") as db_settings,
+        closing(Worker(0, db_settings, tmp_path, preload=True)) as worker,
+    ):
+
+        def wait_for_children(*kinds):
+            eventually(lambda: sorted(worker.child_kinds().values()) == list(kinds))
+            return worker.children()
+
+        children = wait_for_children("forked", "forked")
+        fork_server = worker.fork_server()
+        assert fork_server not in (None, worker.process.pid, *children)
+        # The supervisor takes a child for lost if its fork isn't reported in time.
+        eventually(lambda: worker.output().count("is ready") == 2)
+        worker.signal(signal.SIGKILL, [fork_server])
+        assert wait_for_children("orphaned", "orphaned") == children
+        assert worker.fork_server() is None
+        worker.signal(signal.SIGKILL, children[:1])
+        assert children[1] in wait_for_children("orphaned", "spawned")

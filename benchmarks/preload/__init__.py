@@ -1,0 +1,1 @@
+"""Compares workers of a large project with and without --preload; see __main__.py."""
