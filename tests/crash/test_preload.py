@@ -88,11 +88,14 @@ def test_project_is_imported_once_on_request(
     "options", [{}, pytest.param({"pool": True}, marks=skip_with_psycopg2)]
 )
 def test_children_share_no_connection_pool_or_id(start, options):
-    """The tasks module has queried each database on import."""
+    """The tasks module queries each database on import.
+
+    If the system checks imported it, they would bypass the pool and close the connections.
+    """
     if options and connection.vendor != "postgresql":
         pytest.skip("Only PostgreSQL has a pool")
     env = {"LEASEQUEUE_TEST_OPTIONS": json.dumps(options)}
-    process = start(*ONE_JOB_PER_CHILD, "--processes=2", env=env)
+    process = start(*ONE_JOB_PER_CHILD, "--processes=2", "--skip-checks", env=env)
     children = [run() for _ in range(3)]
     for key in ("pid", "random"):
         assert len({child[key] for child in children}) == 3
@@ -104,7 +107,7 @@ def test_children_share_no_connection_pool_or_id(start, options):
     for child in children:
         shared = set(child["files"]) & set(server_files)
         assert [name for name in shared if name.startswith("socket:")] == []
-    assert len(os.listdir(f"/proc/{process.fork_server}/task")) == 1
+    assert "Open at a fork" not in process.output
     assert "don't inherit these threads" not in process.output
     assert "The cache is closed." in process.output.partition("is preloaded")[0]
     stop(process)
@@ -116,12 +119,14 @@ def test_child_imports_no_module_of_the_package(start):
     stop(process)
 
 
-def test_task_sees_nothing_of_the_fork_server(start):
+def test_fork_server_has_no_threads_and_leaves_no_trace_in_a_task(start):
     process = start()
     child = run()
     assert (child["blocked"], child["handles_sigchld"]) == ([], False)
     assert child["stdin"] == os.devnull
     assert run("get_handled_exception") == "None"
+    assert len(os.listdir(f"/proc/{process.fork_server}/task")) == 1
+    assert "don't inherit these threads" not in process.output
     stop(process)
 
 

@@ -76,6 +76,11 @@ class _SendSigtermOnDeletion:
             os.kill(os.getpid(), number)
 
 
+def _report_connections_before_fork():
+    if aliases := [one.alias for one in connections.all() if one.connection]:
+        print(f"Open at a fork: {aliases}")
+
+
 def _run_exit_handler():
     print(f"Exit handler of {os.getpid()}.")
 
@@ -84,6 +89,7 @@ for alias in connections:
     _read_session(alias)
 cache.close = lambda: print("The cache is closed.")
 os.register_at_fork(after_in_child=lambda: _inherited_modules.update(sys.modules))
+os.register_at_fork(before=_report_connections_before_fork)
 atexit.register(_run_exit_handler)
 print("The tasks are imported.")
 if TRAP == "thread":
