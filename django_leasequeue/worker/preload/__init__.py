@@ -19,7 +19,7 @@ from typing import NoReturn
 
 
 class BecomeForkServer(BaseException):
-    """Takes a new fork server out of the supervisor's command. The handler must call `run`.
+    """Raised in a new fork server to unwind the command's stack. The handler must call `run`.
 
     Otherwise each child would end by undoing the command's setup, such as its signal handlers.
     """

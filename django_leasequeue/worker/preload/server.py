@@ -1,4 +1,4 @@
-"""Start and run the fork server, and begin the life of each child that it forks.
+"""Start and run the fork server, and start each child that it forks.
 
 The unused imports are for the children. A child that read these modules from disk could
 mix two releases of this package.
@@ -63,8 +63,8 @@ def _prepare_for_fork() -> None:
     stop_watchdog()  # The system checks have started it.
     if others := set(threading.enumerate()) - {threading.current_thread()}:
         logger.warning(
-            "Preloaded children don't inherit these threads: %s. If tasks need one that "
-            "doesn't restart after a fork, start it in a receiver of worker_started.",
+            "Preloaded children don't inherit these threads: %s. If tasks or log handlers need "
+            "one that doesn't restart after a fork, start it in a receiver of worker_started.",
             ", ".join(sorted(thread.name for thread in others)),
         )
     flush_streams()  # Otherwise each child would write the buffered text again.

@@ -296,7 +296,8 @@ class ChildProcess:
     def crash_reason(self) -> str | None:
         """How the child crashed, e.g. "killed by SIGKILL", or None if its exit was intended."""
         code = self._process.returncode
-        # Python removes the handler for SIGTERM while it exits.
+        # The code is None if the fork server has died. An exiting child may be killed by
+        # SIGTERM, since Python removes its handler.
         if self.was_killed or (self.is_exiting and code in (0, None, -signal.SIGTERM)):
             return None
         if code is None:

@@ -126,7 +126,7 @@ def test_w504_each_setting_that_is_not_honoured(app):
 )
 def test_w504_old_and_prefixed_names(app, name, namespace):
     app.config_from_object({name: 100}, namespace=namespace)
-    assert "--max-jobs'. Add --preload" in check("W504")
+    assert "--max-jobs'. Use it with LEASEQUEUE['PRELOAD']" in check("W504")
 
 
 def test_w504_setting_of_a_newer_celery(app, monkeypatch):

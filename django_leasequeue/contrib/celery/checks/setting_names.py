@@ -12,7 +12,9 @@ def _with_hint(text: str, hint: str) -> dict[str, str]:
     return dict.fromkeys(text.split(), hint)
 
 
-_PRELOAD_HINT = "Add --preload, or each new process imports the whole project again."
+_PRELOAD_HINT = (
+    "Use it with LEASEQUEUE['PRELOAD'], so that new processes start quickly."
+)
 # Celery's own code applies these settings, or the bridge does.
 HONOURED = _names(
     """
