@@ -82,8 +82,8 @@ class WorkerOptions:
     # The `clock.now()` time at which the worker started, which may be long before the
     # child. An older supervisor doesn't pass it, so its children use their own start.
     started_at: float = field(default_factory=clock.now, compare=False)
-    # The `clock.now()` time before which a child's costly chores aren't due, because the
-    # child before it has just done them.
+    # The `clock.now()` time before which a child doesn't prune, sweep or store the declared
+    # schedules, because an earlier child has just done so.
     chores_due_at: float = 0.0
 
     def __post_init__(self) -> None:

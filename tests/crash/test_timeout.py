@@ -136,6 +136,18 @@ def test_stop_after_counts_across_an_interrupted_child(worker, announcement, tmp
     assert status_counts() == {Status.SUCCEEDED: 2, Status.FAILED: 1, Status.PENDING: 2}
 
 
+@pytest.mark.slow
+def test_interrupted_child_leaves_the_schedules_to_its_replacement(
+    worker, announcement
+):
+    """The interrupted task may have left a lock held that a receiver needs."""
+    other = timeout_tasks.outlast_background_chores.dispatch(announcement.path).job
+    worker("--threads=2")
+    announcement.wait()
+    assert_timed_out(timeout_tasks.loop.dispatch(announcement.path).job)
+    wait_until_succeeded(other)
+
+
 def test_child_is_kept_after_a_coroutine_times_out(worker, announcement):
     job = timeout_tasks.wait.dispatch(announcement.path).job
     process = worker("--threads=1", "--async-tasks=1", env=LONG_GRACE_ENV)

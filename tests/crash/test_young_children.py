@@ -7,7 +7,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, Job, RunCount, Schedule, Tally, Worker
 from django_leasequeue.states import Blocked, Status
 from tests.support.factories import JobFactory
-from tests.support.helpers import eventually
+from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import claim, row
 from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
 from tests.support.shares import count_turns, flood
@@ -26,7 +26,7 @@ unserved = add.using(queue="unserved")
 def start(request, worker_process):
     """Return a function that starts a worker, with jobs for more children than a test needs."""
 
-    def start(backlog=500, **seconds):
+    def start(*arguments, backlog=500, **seconds):
         Job.objects.dispatch_many(add.spec(1, 2) for _ in range(backlog))
         return worker_process(
             "--processes=1",
@@ -34,6 +34,7 @@ def start(request, worker_process):
             "--max-jobs=1",
             "--exclude=unserved",
             request.param,
+            *arguments,
             settings=SETTINGS,
             env={f"LEASEQUEUE_TEST_{k.upper()}": str(v) for k, v in seconds.items()},
         )
@@ -83,6 +84,12 @@ def test_old_job_is_pruned_and_removed_schedule_disabled(start):
     assert Schedule.objects.get(enabled=False).name == "removed"
     assert Tally.objects.exists() and RunCount.objects.exists()
     eventually(lambda: Worker.objects.live().exists())
+
+
+@pytest.mark.slow
+def test_drain_does_not_wait_for_a_prune(start):
+    process = start("--drain", backlog=1, prune=0, endless_prune=1)
+    assert process.wait(DEADLINE) == 0
 
 
 @pytest.mark.slow

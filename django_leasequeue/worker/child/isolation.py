@@ -14,12 +14,12 @@ class JobIsolationPolicy:
     - "between": run one between ordinary jobs, when nothing else is running.
 
     A claim of ordinary jobs reveals whether an isolated job is due. A process that runs
-    only one job would learn that too late, so it `looks_first` for an isolated one.
+    only one job would learn that too late, so with `check_first` it begins by claiming one.
     """
 
-    def __init__(self, mode: str, *, looks_first: bool = False) -> None:
+    def __init__(self, mode: str, *, check_first: bool = False) -> None:
         self._isolation_mode = mode
-        self._is_isolated_job_running, self._is_isolated_job_due = False, looks_first
+        self._is_isolated_job_running, self._is_isolated_job_due = False, check_first
 
     def should_claim_isolated_job(self, held_job_count: int) -> bool | None:
         """Return True to claim an isolated job, False for ordinary jobs, or None for neither.

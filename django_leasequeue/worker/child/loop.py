@@ -62,8 +62,8 @@ _OUTCOME_FLUSH_SECONDS, _IMMEDIATE_OUTCOME_FLUSH_SECONDS = 5.0, 1.0
 # Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
 _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 # Seconds for which a child that is being replaced stays for its unfinished chores. The
-# short limit applies if the costly ones aren't due, if the next child would have to wait,
-# and after an interrupted task.
+# short limit applies before `options.chores_due_at`, if the next child or the end of a
+# drain would have to wait, and after an interrupted task.
 _FINISH_CHORES_SECONDS, _SHORT_FINISH_CHORES_SECONDS = 60.0, 0.25
 _FINISH_CHORES_POLL_SECONDS = 0.01
 # Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
@@ -122,7 +122,7 @@ class WorkerLoop:
             options.database
         ].features.has_select_for_update
         self._isolation_policy = JobIsolationPolicy(
-            options.suspects, looks_first=options.max_jobs == 1
+            options.suspects, check_first=options.max_jobs == 1
         )
         reachability = DatabaseReachability(options.database)
         self._claimer = claimer or Claimer(options, worker, link, reachability)
@@ -248,8 +248,7 @@ class WorkerLoop:
                 # The next child may have to wait for this one's jobs, but chores must not.
                 self._wait_for_running_jobs(until=StopLevel.GRACEFUL)
                 self._finish_chores(stall_watch)
-            for chore in self._background_chores:
-                chore.stop()
+            self._stop_background_chores()
             self._wait_for_running_jobs()
             stall_watch.extra_timeout_seconds = _MAX_SHUTDOWN_CLEANUP_SECONDS
             return self._close_executor()
@@ -526,21 +525,24 @@ class WorkerLoop:
     def _finish_chores(self, stall_watch: ThreadWatch) -> None:
         """Let the chores finish their work. If each child started it over, none might."""
         stop, began = self._stop_state, clock.now()
-        is_due = self._options.chores_due_at <= began
-        chores = [*self._background_chores, *(self._chores if is_due else ())]
-        while not stop.is_requested and (
-            (is_due and self._claimer.continue_sweep())
-            or any(chore.is_in_progress for chore in chores)
+        are_all_due = self._options.chores_due_at <= began
+        chores = [*self._background_chores, *(self._chores if are_all_due else ())]
+        limit = _FINISH_CHORES_SECONDS
+        if not are_all_due or self._options.drain or self.has_interrupted_a_task:
+            limit = _SHORT_FINISH_CHORES_SECONDS
+        while not stop.is_requested and clock.now() - began < (
+            limit if stop.can_be_replaced else _SHORT_FINISH_CHORES_SECONDS
         ):
-            may_stay = (
-                is_due and stop.can_be_replaced and not self.has_interrupted_a_task
-            )
-            limit = _FINISH_CHORES_SECONDS if may_stay else _SHORT_FINISH_CHORES_SECONDS
-            if clock.now() - began >= limit:
+            is_sweeping = are_all_due and self._claimer.continue_sweep()
+            if not (is_sweeping or any(chore.is_in_progress for chore in chores)):
                 return
             self._do_due_chores()
             self._wakeup.sleep(_FINISH_CHORES_POLL_SECONDS)
             stall_watch.record_progress()
+
+    def _stop_background_chores(self) -> None:
+        for chore in self._background_chores:
+            chore.stop()
 
     def _wait_for_running_jobs(self, until: StopLevel = StopLevel.IMMEDIATE) -> None:
         """Wait for running jobs until the shutdown timeout or a stop of the given level."""
@@ -554,6 +556,9 @@ class WorkerLoop:
             self._do_due_chores()
             if self._executor.timeout_policy.is_replacing_process:
                 self._stop_if_deadlocked(detector)
+                # The interrupted task may have left a lock held that a receiver needs.
+                if not self._options.has_one_job_per_process:
+                    self._stop_background_chores()
             remaining = self._get_seconds_until_deadline()
             if remaining <= 0:
                 return

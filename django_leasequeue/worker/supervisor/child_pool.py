@@ -23,7 +23,7 @@ _MAX_RESTART_DELAY_SECONDS = 30.0
 _STABLE_UPTIME_SECONDS = 60.0
 # Seconds for which a child for isolated jobs waits for a job, if the previous one got none.
 _ISOLATED_JOB_WAIT_SECONDS = 600.0
-# With --max-jobs, only one child of a slot in this many seconds starts with the costly chores.
+# With --max-jobs, only one child of a slot in this many seconds starts with all its chores due.
 _CHORE_ROUND_SECONDS = 10.0
 # When a job times out, its process is replaced, but keeps running until its other jobs
 # finish. This is how many such old processes may exist for each of --processes. With

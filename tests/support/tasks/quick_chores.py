@@ -4,10 +4,12 @@ The waits stay longer than the life of a child that runs one empty job.
 """
 
 import os
+import threading
 
 from django_leasequeue.concurrency import slots
 from django_leasequeue.schedules import declarations
 from django_leasequeue.schedules.scheduler import Scheduler
+from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.chores import dependency_checker, pruner
 from django_leasequeue.worker.supervisor import child_pool
 from django_leasequeue.workflows import followers, groups
@@ -15,6 +17,9 @@ from django_leasequeue.workflows import followers, groups
 pruner._PRUNE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_PRUNE", 4))
 Scheduler._disable_delay_seconds = float(os.environ.get("LEASEQUEUE_TEST_DISABLE", 3))
 child_pool._CHORE_ROUND_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_ROUND", 0))
+if "LEASEQUEUE_TEST_ENDLESS_PRUNE" in os.environ:
+    loop._FINISH_CHORES_SECONDS = float("inf")
+    pruner.Pruner._run_due_maintenance = lambda self: threading.Event().wait()
 
 slots.KEY_BATCH_SIZE = 1
 declarations.SCHEDULE_SYNC_BATCH_SIZE = 1

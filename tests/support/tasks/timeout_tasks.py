@@ -66,6 +66,16 @@ def hold_gil_in_c(path):
     hold_gil()
 
 
+@task
+def outlast_background_chores(path):
+    """Announce '<pid>', and wait until this process has stopped firing schedules and pruning."""
+    with open(path, "ab", buffering=0) as file:
+        file.write(f"{os.getpid()}\n".encode())
+    for thread in threading.enumerate():
+        if thread.name in ("leasequeue-ticker", "leasequeue-pruner"):
+            thread.join()
+
+
 def hold_gil():
     # Unlike CDLL, PyDLL keeps the GIL during the call.
     ctypes.PyDLL(None).sleep(3600)
