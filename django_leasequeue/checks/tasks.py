@@ -103,7 +103,7 @@ def _check_module_import(name: str) -> Iterator[CheckMessage]:
         yield make_import_error_message(
             "E201",
             f"Importing {modules[-1]!r} raised {describe_error(error)}",
-            f"Workers can't start unless {name!r} and any submodules import. See the "
+            "Workers import all task modules and their submodules, even unused ones. See the "
             f"traceback of the first failure with 'manage.py shell --command \"{code}\"'.",
             error,
         )

@@ -365,7 +365,7 @@ def import_tasks(name: str) -> None:
 
 
 def iter_task_imports(name: str) -> Iterator[str]:
-    """Do the work of import_tasks(), and yield each module's name before working on it."""
+    """Import a module and its submodules. Yield each name before the step that may fail for it."""
     yield name
     modules = [_import_module(name)]
     path = getattr(modules[0], "__path__", ())

@@ -128,7 +128,7 @@ def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
     assert "'sick_two' raised ZeroDivisionError: division by zero" in two.msg
     assert "'not_there' raised ModuleNotFoundError" in gone.msg
     assert "'sick_three' raised ImportError: sick_three calls sys.exit(0)" in over.msg
-    assert "unless 'sick_one' and" in one.hint
+    assert "even unused ones" in one.hint
 
 
 @pytest.mark.parametrize(
