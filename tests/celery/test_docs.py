@@ -28,7 +28,8 @@ def test_settings_of_the_page_are_those_of_these_tests():
     exec(documents.snippets(documents.SETTINGS, text=TEXT)[-1].code, names)
 
     assert set(names["INSTALLED_APPS"]) <= set(settings.INSTALLED_APPS)
-    assert names["LEASEQUEUE"].keys() == settings.LEASEQUEUE.keys()
+    # The tests of real workers run both without and with PRELOAD.
+    assert names["LEASEQUEUE"].keys() == {*settings.LEASEQUEUE, "PRELOAD"}
     for name in ("CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"):
         assert names[name] == getattr(settings, name)
 

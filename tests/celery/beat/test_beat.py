@@ -255,6 +255,12 @@ def test_people_see_the_task_that_the_sender_sends(app, requests, admin_client, 
     assert SENDER_TASK_NAME in list_schedules()
 
 
+def test_people_see_the_task_of_an_entry_that_beat_adds(app, monkeypatch):
+    monkeypatch.setattr(type(app.backend), "supports_autoexpire", False)
+    row = Schedule(name="celery.backend_cleanup", task=SENDER_TASK_NAME, kwargs={})
+    assert beat.get_sent_task_name(row) == "celery.backend_cleanup"
+
+
 # --- Schedules that are polled
 
 
@@ -347,6 +353,17 @@ def test_wait_ends_after_a_day_or_a_pause(app, requests, poll_at):
     assert poll_at(10, day, day + 10, day + 20) == [10, day + 10]
     Schedule.objects.update(since=row.created_at + timedelta(seconds=day + 25))
     assert poll_at(day + 30) == [day + 30]
+
+
+def test_new_interval_ends_the_wait(app, requests, poll_at):
+    class Interval(schedule):
+        def is_due(self, last_run_at):
+            return True, self.seconds
+
+    start(app, schedule=Interval(HOUR))
+    assert poll_at(10, 20) == [10]
+    app.conf.beat_schedule["entry"]["schedule"] = Interval(20)
+    assert poll_at(30, 40, 50) == [30, 50]
 
 
 def test_waiting_schedule_is_not_asked_and_keeps_its_last_run(app, requests):

@@ -81,8 +81,8 @@ def test_random_crontabs_fire_when_celery_finds_them_due():
             for tick in islice(get_ticks(theirs, last), 4):
                 if not any(is_dst_change_day(at, theirs.tz) for at in (last, tick)):
                     assert tick == get_celerys_next_run(theirs, last), (theirs, last)
-                    assert times.ask_at(theirs, last, tick) == (True, 0)
-                    assert not times.ask_at(theirs, last, tick - SECOND)[0]
+                    assert times.check_due_at(theirs, last, tick) == (True, 0)
+                    assert not times.check_due_at(theirs, last, tick - SECOND)[0]
                     compared += 1
                 last = tick
     assert compared > 2500
@@ -111,7 +111,7 @@ def test_clock_changes_have_the_ticks_of_celery(day, minute, hour):
     last = start = datetime.fromisoformat(f"{day}T22:00Z")
     expected = []
     for now in (start + timedelta(minutes=minutes) for minutes in range(1, 360)):
-        if times.ask_at(theirs, last, now)[0]:
+        if times.check_due_at(theirs, last, now)[0]:
             expected.append(last := now)
     assert expected
     assert (

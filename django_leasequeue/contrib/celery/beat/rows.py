@@ -55,7 +55,6 @@ def save_progress(row: Any) -> None:
     """Save the fields that the bridge changes, without validating the others."""
     if not row.enabled:
         row.last_run_at = None  # As in PeriodicTask.save().
-    # That method rejects some stored rows, such as those of a subclass with its own times.
     fields = [
         "enabled",
         "last_run_at",
@@ -63,6 +62,7 @@ def save_progress(row: Any) -> None:
         "description",
         "date_changed",
     ]
+    # PeriodicTask.save() rejects some stored rows, such as those of a subclass.
     Model.save(row, update_fields=fields)
 
 

@@ -1,7 +1,7 @@
 """Do at each tick of a Celery schedule what beat does when an entry is due."""
 
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from celery import Celery, signals
@@ -20,6 +20,14 @@ from django_leasequeue.signals import before_schedule
 _COPY_DESCRIPTION = (
     "While beat_schedule defines this task, only the field 'Enabled' has an effect."
 )
+
+
+class _Wait(NamedTuple):
+    """The pause that a schedule class has asked for after a run."""
+
+    run_at: float
+    description: str
+    seconds: float
 
 
 def stop_beat(sender: Any, **kwargs: Any) -> None:
@@ -49,16 +57,15 @@ def prepare_tick(schedule: Schedule, tick: Any, **kwargs: Any) -> None:
     app = get_app()
     delay = max(0, (app.now().timestamp() - tick.at.timestamp()))
     deadline = to_number(app.conf.beat_cron_starting_deadline, "starting deadline")
-    wait = 0.0
+    wait = None
     if source == beat.POLLED:
         wait = _decline_unless_due(app, schedule, tick)
     elif schedule.kind == "cron" and deadline is not None and delay > deadline:
         tick.decline("It was missed by more than beat_cron_starting_deadline.")
     if source != beat.IMPORTED and get_setting("CELERY_DATABASE_SCHEDULER"):
         _update_row(schedule, tick)
-    if wait > times.POLL_SECONDS and tick.decline_reason is None:
-        value = [tick.at.timestamp(), wait]
-        Record.objects.put({_get_wait_key(schedule): value}, wait)
+    if wait and wait.seconds > times.POLL_SECONDS and tick.decline_reason is None:
+        Record.objects.put({_get_wait_key(schedule): list(wait)}, wait.seconds)
     # Beat counts `expires` from when it sends the task, which is later after an outage.
     if "expires" in tick.options:
         tick.options["expires"] += delay
@@ -92,8 +99,8 @@ def _get_wait_key(schedule: Schedule) -> str:
     return f"wait:{schedule.name}"
 
 
-def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> float:
-    """Decline a poll at which the entry isn't due. Return the seconds to wait after a run."""
+def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> _Wait | None:
+    """Decline a poll at which the entry isn't due. Otherwise return the wait after its run."""
     # The reason for declining a tick carries the time of the last run to the next poll. The
     # last job can't do that, because it may be pruned.
     last_run_at = schedule.last_tick or schedule.since
@@ -102,15 +109,16 @@ def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> float:
         text = schedule.skipped_why.removeprefix(NOT_DUE_PREFIX)
         last_run_at = datetime.fromisoformat(text)
     last_run_at = max(last_run_at, schedule.since)
-    run_at, wait = Record.objects.get_value(_get_wait_key(schedule)) or (None, 0)
-    is_waiting = (
-        run_at == last_run_at.timestamp() and tick.at.timestamp() < run_at + wait
-    )
     # During a deployment, this process may not know the entry.
-    if not is_waiting and (definition := beat.get_definitions(app).get(schedule.name)):
-        entry = beat.make_entry(app, schedule.name, definition)
-        is_due, wait = times.ask_at(entry.schedule, last_run_at, tick.at)
-        if is_due:
-            return wait
+    if definition := beat.get_definitions(app).get(schedule.name):
+        rule = beat.make_entry(app, schedule.name, definition).schedule
+        description, now = times.describe(rule), tick.at.timestamp()
+        wait = _Wait(*Record.objects.get_value(_get_wait_key(schedule)) or (0, "", 0))
+        # Resuming or changing the schedule ends the wait.
+        is_current = wait[:2] == (last_run_at.timestamp(), description)
+        if not is_current or now >= wait.run_at + wait.seconds:
+            is_due, seconds = times.check_due_at(rule, last_run_at, tick.at)
+            if is_due:
+                return _Wait(now, description, seconds)
     tick.decline(f"{NOT_DUE_PREFIX}{last_run_at.isoformat()}")
-    return 0
+    return None

@@ -35,11 +35,11 @@ def translate(schedule: schedules.BaseSchedule, **options: Any) -> Any:
 
 
 def poll(**options: Any) -> Any:
-    """Return the cron() whose ticks are the times at which to call ask_at()."""
+    """Return the cron() whose ticks are the times at which to call check_due_at()."""
     return cron(f"*/{POLL_SECONDS} * * * * *", "UTC", **options)
 
 
-def ask_at(
+def check_due_at(
     schedule: schedules.BaseSchedule, last_run_at: datetime, now: datetime
 ) -> tuple[bool, float]:
     """Return whether a schedule is due at the given time, and the seconds to wait if so."""
@@ -60,6 +60,13 @@ def ask_at(
     if is_builtin or not isinstance(seconds, int | float):
         seconds = 0
     return bool(is_due), min(seconds, MAX_WAIT_SECONDS)
+
+
+def describe(schedule: schedules.BaseSchedule) -> str:
+    """Return a text that changes with the interval or the crontab that a schedule extends."""
+    # The repr() of another class may differ from process to process.
+    is_known = isinstance(schedule, schedules.schedule | schedules.crontab)
+    return repr(schedule) if is_known else ""
 
 
 def get_whole_seconds(interval: schedules.schedule) -> int:
