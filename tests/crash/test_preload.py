@@ -20,7 +20,7 @@ from django_leasequeue.states import Status
 from tests import tasks
 from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.factories import JobFactory
-from tests.support.helpers import eventually, worker_environment
+from tests.support.helpers import DEADLINE, eventually, worker_environment
 from tests.support.job_rows import row
 from tests.support.processes import is_alive, list_open_files, suspend
 from tests.support.tasks import timeout_tasks
@@ -178,6 +178,12 @@ def test_fork_server_survives_stop_signals(start, number):
     assert process.wait() == 0
     assert "was lost" not in process.output
     assert not Path(f"/proc/{process.fork_server}").exists()
+
+
+def test_sigterm_during_the_first_fork_stops_the_worker(start):
+    process = start(trap="SIGTERM at fork")
+    assert process.wait(DEADLINE) == 0
+    assert "Traceback" not in process.output
 
 
 def test_sigterm_that_reaches_an_exiting_child_is_no_crash(start):

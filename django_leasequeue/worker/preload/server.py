@@ -45,12 +45,15 @@ def start_fork_server() -> ForkClient:
         registry.autodiscover()
     _prepare_for_fork()
     client_end, server_end = socket.socketpair()
-    if pid := os.fork():
-        server_end.close()
-        logger.info("The project is preloaded in the fork server, process %s.", pid)
-        return ForkClient(pid, client_end)
-    client_end.close()
-    raise BecomeForkServer(partial(_run_fork_server, server_end))
+    # Python would discard the exception that a stop signal raises during a fork hook.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
+    if (pid := os.fork()) == 0:
+        client_end.close()
+        raise BecomeForkServer(partial(_run_fork_server, server_end))
+    server_end.close()
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    logger.info("The project is preloaded in the fork server, process %s.", pid)
+    return ForkClient(pid, client_end)
 
 
 def _prepare_for_fork() -> None:
@@ -73,7 +76,8 @@ def _prepare_for_fork() -> None:
 
 def _run_fork_server(requests: socket.socket) -> NoReturn:
     """Serve the supervisor until it is gone. In each new child, run jobs instead."""
-    # The server never unblocks these signals, so it survives one to the process group.
+    # The command has restored its signal mask. With these signals blocked for good, the
+    # server survives one that is sent to the process group.
     signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
     with open(os.devnull) as null:
         os.dup2(null.fileno(), 0)

@@ -69,6 +69,11 @@ def _kill_fork_server():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def _terminate_supervisor():
+    if os.getpid() == IMPORTED_BY:
+        signal.raise_signal(signal.SIGTERM)
+
+
 class _SendSigtermOnDeletion:
     # The module's names may be gone by then.
     def __del__(self, os=os, number=signal.SIGTERM, supervisor=IMPORTED_BY):
@@ -98,6 +103,8 @@ elif TRAP == "failed fork":
     os.fork = _fork_but_fail_once
 elif TRAP == "death after fork":
     os.register_at_fork(after_in_parent=_kill_fork_server)
+elif TRAP == "SIGTERM at fork":
+    os.register_at_fork(before=_terminate_supervisor)
 elif TRAP == "SIGTERM at exit":
     _deleted_at_exit = _SendSigtermOnDeletion()
 elif TRAP == "import error":
