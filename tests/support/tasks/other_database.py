@@ -48,5 +48,6 @@ match os.environ["LEASEQUEUE_TEST_CALLER"]:
         add_schedule_poller(query)
     case "log_handler":
         logging.root.addHandler(QueryingHandler())
+        logging.root.setLevel(logging.INFO)
     case name:
         getattr(signals, name).connect(query)
