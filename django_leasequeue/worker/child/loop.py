@@ -245,7 +245,7 @@ class WorkerLoop:
                 stall_watch.record_progress()
             self._stop_claiming()
             if self._is_retiring:
-                # The next child may have to wait for this one's jobs, but chores must not.
+                # Keep the chores running, since no other child may be able to start yet.
                 self._wait_for_running_jobs(until=StopLevel.GRACEFUL)
                 self._finish_chores(stall_watch)
             self._stop_background_chores()
@@ -451,11 +451,7 @@ class WorkerLoop:
         stop, max_jobs = self._stop_state, self._options.max_jobs
         if self._jobs_until_process_restart is None:
             return
-        for run in self._polling_runs.copy():
-            if self._held_runs.get_run(run.job.token, run.job.id) is not run:
-                self._polling_runs.remove(run)
-                if isinstance(run.stored_outcome, Snoozed):
-                    self._jobs_until_process_restart += 1
+        self._jobs_until_process_restart += self._pop_snoozed_poll_count()
         # --max-jobs 1 promises each job a fresh process.
         if (
             self._jobs_until_process_restart == 0
@@ -463,6 +459,15 @@ class WorkerLoop:
             and (stop.can_be_replaced or not self._held_runs or max_jobs == 1)
         ):
             stop.retire(f"it has run {max_jobs} jobs")
+
+    def _pop_snoozed_poll_count(self) -> int:
+        """Forget the runs of polling tasks that have ended, and return how many snoozed."""
+        count = 0
+        for run in self._polling_runs.copy():
+            if self._held_runs.get_run(run.job.token, run.job.id) is not run:
+                self._polling_runs.remove(run)
+                count += isinstance(run.stored_outcome, Snoozed)
+        return count
 
     def _get_jobs_left_in_process(self) -> int | None:
         """Return how many more jobs --max-jobs allows, or None for any number."""
@@ -493,7 +498,7 @@ class WorkerLoop:
     # --- Shutdown
 
     def _stop_claiming(self) -> None:
-        """Hand over to other processes."""
+        """Leave new jobs to other processes, and ask for a replacement if one is needed."""
         self._idle_sleep.record_unavailable()
         if self._jobs_until_stop == 0:
             # Let a timed worker fire schedules and prune, however soon it reaches --stop-after.
@@ -523,16 +528,19 @@ class WorkerLoop:
         self._share_sweeper.close(is_retiring=self._is_retiring)
 
     def _finish_chores(self, stall_watch: ThreadWatch) -> None:
-        """Let the chores finish their work. If each child started it over, none might."""
+        """Wait for the chores in progress, which the next child would have to start over."""
         stop, began = self._stop_state, clock.now()
         are_all_due = self._options.chores_due_at <= began
         chores = [*self._background_chores, *(self._chores if are_all_due else ())]
-        limit = _FINISH_CHORES_SECONDS
-        if not are_all_due or self._options.drain or self.has_interrupted_a_task:
-            limit = _SHORT_FINISH_CHORES_SECONDS
-        while not stop.is_requested and clock.now() - began < (
-            limit if stop.can_be_replaced else _SHORT_FINISH_CHORES_SECONDS
-        ):
+        must_exit_soon = (
+            not are_all_due or self._options.drain or self.has_interrupted_a_task
+        )
+        while not stop.is_requested:
+            # The supervisor may change `can_be_replaced` at any time.
+            is_short = must_exit_soon or not stop.can_be_replaced
+            limit = _SHORT_FINISH_CHORES_SECONDS if is_short else _FINISH_CHORES_SECONDS
+            if clock.now() - began >= limit:
+                return
             is_sweeping = are_all_due and self._claimer.continue_sweep()
             if not (is_sweeping or any(chore.is_in_progress for chore in chores)):
                 return

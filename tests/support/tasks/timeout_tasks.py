@@ -68,9 +68,8 @@ def hold_gil_in_c(path):
 
 @task
 def outlast_background_chores(path):
-    """Announce '<pid>', and wait until this process has stopped firing schedules and pruning."""
-    with open(path, "ab", buffering=0) as file:
-        file.write(f"{os.getpid()}\n".encode())
+    """Wait until this process has stopped firing schedules and pruning."""
+    _announce_start(path)
     for thread in threading.enumerate():
         if thread.name in ("leasequeue-ticker", "leasequeue-pruner"):
             thread.join()
