@@ -124,7 +124,7 @@ class ScheduleRunResult(NamedTuple):
     skipped_why: str
 
 
-def is_skip(reason: str) -> bool:
+def is_skip_reason(reason: str) -> bool:
     """Return whether a `skipped_why` is about a skipped run, rather than a poll or nothing."""
     return bool(reason) and not reason.startswith(NOT_DUE_PREFIX)
 

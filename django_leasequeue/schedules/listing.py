@@ -40,7 +40,7 @@ def lines(using: str) -> Iterator[Line]:
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
     for row in firing.annotate_read_time(rows.order_by("name")):
         upcoming = firing.get_next_run_time(row, row.read_at)
-        has_skipped = firing.is_skip(row.skipped_why)
+        has_skipped = firing.is_skip_reason(row.skipped_why)
         yield Line(
             name=row.name,
             task=row.task,

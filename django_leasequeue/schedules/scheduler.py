@@ -364,7 +364,7 @@ class Scheduler(BackgroundChore):
                 job.pk,
                 extra={"schedule": fired.schedule.name, "job_id": job.pk},
             )
-        if firing.is_skip(fired.skipped_why):
+        if firing.is_skip_reason(fired.skipped_why):
             logger.info(
                 "Schedule %s skipped a tick: %s",
                 fired.schedule.name,

@@ -241,7 +241,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         may_change = self.has_change_permission(request, obj)
         config_fieldsets: Any = self.fieldsets
         optional: dict[str, Sequence[str]] = {name: (name,) for name in _STATE_COLUMNS}
-        if not firing.is_skip(obj.skipped_why):
+        if not firing.is_skip_reason(obj.skipped_why):
             optional["skipped_tick"] = optional["skipped_why"] = ()
         state, *others = display.omit_empty_fields(obj, self.seen, optional)
         if not may_change:

@@ -259,7 +259,7 @@ def stop_watchdog_when_idle() -> None:
 
 
 def stop_watchdog() -> None:
-    """End the watchdog thread before a fork. Otherwise the new process wouldn't start its own."""
+    """Stop the watchdog thread and wait for it, so that a forked process starts its own."""
     if (thread := _watchdog) is not None:
         stop_watchdog_when_idle()
         thread.join()

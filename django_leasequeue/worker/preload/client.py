@@ -45,6 +45,7 @@ class ForkedProcess:
 
     def _is_running(self) -> bool:
         # A supervisor that is process 1 of a container adopts the child, and must reap it.
+        # In that case, this call blocks until the child exits.
         with suppress(ChildProcessError):
             os.waitpid(self.pid, 0)
             return False

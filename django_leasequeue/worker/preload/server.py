@@ -40,7 +40,7 @@ _DESCRIPTORS_PER_REQUEST = 5
 
 def start_fork_server() -> ForkClient:
     """Load the project and fork. The new process raises BecomeForkServer instead of returning."""
-    # Each child tries again, and reports the error as it does without --preload.
+    # If an import fails, each child repeats it and reports the error, as without --preload.
     with suppress(Exception):
         registry.autodiscover()
     _prepare_for_fork()
@@ -76,8 +76,8 @@ def _prepare_for_fork() -> None:
 
 def _run_fork_server(requests: socket.socket) -> NoReturn:
     """Serve the supervisor until it is gone. In each new child, run jobs instead."""
-    # The command has restored its signal mask. With these signals blocked for good, the
-    # server survives one that is sent to the process group.
+    # Unwinding the command has unblocked the stop signals. Block them again, so that the
+    # server survives a signal to the process group.
     signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
     with open(os.devnull) as null:
         os.dup2(null.fileno(), 0)

@@ -24,7 +24,7 @@ _STABLE_UPTIME_SECONDS = 60.0
 # Seconds for which a child for isolated jobs waits for a job, if the previous one got none.
 _ISOLATED_JOB_WAIT_SECONDS = 600.0
 # With --max-jobs, only one child of a slot in this many seconds starts with all its chores due.
-_CHORE_ROUND_SECONDS = 10.0
+_CHORE_INTERVAL_SECONDS = 10.0
 # When a job times out, its process is replaced, but keeps running until its other jobs
 # finish. This is how many such old processes may exist for each of --processes. With
 # only one, a few long jobs could hold up the next replacement, and no jobs would be
@@ -67,7 +67,7 @@ class ChildSlot:
         self.consecutive_crashes = self.consecutive_failed_starts = 0
         # The `clock.now()` time at which a child of this slot last claimed a job.
         self.last_claim_at = clock.now()
-        self._next_chore_round_at = 0.0
+        self._chores_due_at = 0.0
 
     def on_jobs_released(self, is_stopping: bool) -> None:
         """Schedule the next child process, if one is needed.
@@ -102,8 +102,8 @@ class ChildSlot:
         if max_jobs is not None:
             # Add jitter, so that children started together aren't all replaced together.
             max_jobs = random.randint(max(1, max_jobs - max_jobs // 5), max_jobs)
-            if (due_at := self._next_chore_round_at) <= clock.now():
-                self._next_chore_round_at = clock.now() + _CHORE_ROUND_SECONDS
+            if (due_at := self._chores_due_at) <= clock.now():
+                self._chores_due_at = clock.now() + _CHORE_INTERVAL_SECONDS
             elif not worker_options.reload:
                 worker_options = replace(worker_options, chores_due_at=due_at)
         return replace(

@@ -16,7 +16,7 @@ from django_leasequeue.workflows import followers, groups
 
 pruner._PRUNE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_PRUNE", 4))
 Scheduler._disable_delay_seconds = float(os.environ.get("LEASEQUEUE_TEST_DISABLE", 3))
-child_pool._CHORE_ROUND_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_ROUND", 0))
+child_pool._CHORE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_ROUND", 0))
 if "LEASEQUEUE_TEST_ENDLESS_PRUNE" in os.environ:
     loop._FINISH_CHORES_SECONDS = float("inf")
     pruner.Pruner._run_due_maintenance = lambda self: threading.Event().wait()

@@ -26,7 +26,7 @@ class _Wait(NamedTuple):
     """The pause that a schedule class has asked for after a run."""
 
     run_at: float
-    description: str
+    fingerprint: str
     seconds: float
 
 
@@ -112,13 +112,13 @@ def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> _Wait | N
     # During a deployment, this process may not know the entry.
     if definition := beat.get_definitions(app).get(schedule.name):
         rule = beat.make_entry(app, schedule.name, definition).schedule
-        description, now = times.describe(rule), tick.at.timestamp()
+        fingerprint, now = times.get_fingerprint(rule), tick.at.timestamp()
         wait = _Wait(*Record.objects.get_value(_get_wait_key(schedule)) or (0, "", 0))
         # Resuming or changing the schedule ends the wait.
-        is_current = wait[:2] == (last_run_at.timestamp(), description)
+        is_current = wait[:2] == (last_run_at.timestamp(), fingerprint)
         if not is_current or now >= wait.run_at + wait.seconds:
             is_due, seconds = times.check_due_at(rule, last_run_at, tick.at)
             if is_due:
-                return _Wait(now, description, seconds)
+                return _Wait(now, fingerprint, seconds)
     tick.decline(f"{NOT_DUE_PREFIX}{last_run_at.isoformat()}")
     return None

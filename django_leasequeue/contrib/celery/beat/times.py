@@ -51,7 +51,7 @@ def check_due_at(
         is_due, seconds = schedule.is_due(last_run_at.astimezone(zone))
     finally:
         schedule.nowfun = nowfun
-    # Celery's own classes need no wait. After a late run, it would shift a relative interval.
+    # Celery's own classes need no wait, which would shift a relative interval after a late run.
     is_builtin = type(schedule) in (
         schedules.schedule,
         schedules.crontab,
@@ -62,7 +62,7 @@ def check_due_at(
     return bool(is_due), min(seconds, MAX_WAIT_SECONDS)
 
 
-def describe(schedule: schedules.BaseSchedule) -> str:
+def get_fingerprint(schedule: schedules.BaseSchedule) -> str:
     """Return a text that changes with the interval or the crontab that a schedule extends."""
     # The repr() of another class may differ from process to process.
     is_known = isinstance(schedule, schedules.schedule | schedules.crontab)
