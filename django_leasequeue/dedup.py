@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 # Maximum length of a dedup id, in characters.
 MAX_DEDUP_ID_LENGTH = 510
 # The names of Dedup's boolean options.
-DEDUP_BOOLEAN_OPTIONS = ("extend", "replace", "postpone", "rerun")
+DEDUP_BOOLEAN_OPTIONS = ("extend", "replace", "postpone", "rerun", "debounce")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +42,9 @@ class Dedup:
 
     The other options set what a duplicate dispatch does to the existing job:
 
+    - `debounce`: run it with the duplicate's arguments and due time. This implies
+      `replace`, `postpone` and `rerun`, and adds two rules. A rerun gets the duplicate's
+      due time too, and a job that waits for a retry keeps the later of the two times.
     - `extend`: restart its `ttl` period, keeping the original length.
     - `replace`: if it is pending, replace its arguments, but not its due time. Its
       priority, max_attempts, timeout and meta are replaced if the duplicate passes them.
@@ -60,6 +63,7 @@ class Dedup:
     replace: bool = False
     postpone: bool = False
     rerun: bool = False
+    debounce: bool = False
 
     def __post_init__(self) -> None:
         check_storable_string("dedup id", self.id, MAX_DEDUP_ID_LENGTH)
@@ -67,6 +71,9 @@ class Dedup:
             if not isinstance(value := getattr(self, name), bool):
                 check_boolean(name, value)
                 object.__setattr__(self, name, bool(value))
+        if self.debounce:
+            for name in ("replace", "postpone", "rerun"):
+                object.__setattr__(self, name, True)
         if self.window is not None and not self.window:
             raise ValueError(f"ttl must be more than 0, not {self.ttl}.")
         if self.until not in (None, "finished", "removed"):

@@ -255,8 +255,7 @@ def _iter_dispatch_events(job: Job, now: datetime) -> Iterator[Event]:
             job.last_suppressed_at, Kind.SUPPRESSED, message_template % data, data=data
         )
     if job.rerun:
-        message_template = _("Another run was requested. It begins when this one ends.")
-        yield Event(job.last_suppressed_at, Kind.RERUN_ASKED, message_template)
+        yield _build_rerun_event(job, now)
     yield from _iter_due_time_events(job, now)
     if job.status == Status.PENDING and job.expires_at and job.started_at is None:
         if job.expires_at <= now:
@@ -264,6 +263,15 @@ def _iter_dispatch_events(job: Job, now: datetime) -> Iterator[Event]:
         else:
             message_template = _("Expires, unless it has started.")
             yield Event(job.expires_at, Kind.EXPIRES, message_template)
+
+
+def _build_rerun_event(job: Job, now: datetime) -> Event:
+    words = _("Another run was requested. It begins when this one ends.")
+    if job.next_run_at is not None and job.next_run_at > now:
+        words = _(
+            "Another run was requested. It begins after this one, but not before %(time)s."
+        ) % {"time": format_local_time(job.next_run_at)}
+    return Event(job.last_suppressed_at, Kind.RERUN_ASKED, words)
 
 
 def _build_expired_event(at: datetime | None) -> Event:

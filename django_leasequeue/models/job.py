@@ -238,6 +238,10 @@ class Job(models.Model):
     turn_at = UTCDateTimeField(null=True)
     run_at_before_turn = UTCDateTimeField(null=True)
 
+    # The earliest time for the rerun that a duplicate with `debounce` has requested.
+    # It only applies while `rerun` is true.
+    next_run_at = UTCDateTimeField(_("rerun not before"), null=True)
+
     objects: ClassVar[JobManager] = JobManager()
     if TYPE_CHECKING:
         # Declared for pyright, which can't infer reverse relations.

@@ -203,6 +203,32 @@ def test_old_rows_survive_upgrade_and_old_workers_keep_working(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
+def test_release_without_debounce_reruns_at_once(run, tmp_path):
+    run(
+        "new",
+        "from uuid import uuid4",
+        "from django_leasequeue import Dedup",
+        "from django_leasequeue.queues.queue_selection import QueueSelection",
+        "call_command('migrate', verbosity=0)",
+        "note = tasks.note.using(dedup=Dedup('k', debounce=True))",
+        "note.dispatch(path, 'first')",
+        "assert Job.objects.claim(QueueSelection.parse('*'), 1, uuid4(), 'w').jobs",
+        "assert note.using(delay=86400).dispatch(path, 'second').outcome == 'rerun'",
+    )
+    drain = "call_command('runjobs', '--drain', '--in-process')"
+    run("old", "Job.objects.all().force_release()", drain)
+    # The old release has left the rerun's due time in the row.
+    run(
+        "new",
+        "assert Job.objects.get().next_run_at",
+        "Job.objects.get().retry()",
+        drain,
+    )
+    assert (tmp_path / "log").read_text() == "second old\nsecond new\n"
+
+
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
 class TestSquashedMigration:

@@ -37,22 +37,6 @@ def test_deleted_product_leaves_the_index(manual):
     page.shop.search.remove.assert_called_once_with("TEA-8")
 
 
-def test_superseding_job_waits_after_a_save_during_the_run(manual):
-    page = manual("dedup.md")
-    tasks, receiver, _ = page.blocks(DEBOUNCE)
-    tasks.run()
-    page.run("Always wait for a pause")
-    receiver.run()
-    product = page.shop.models.Product.objects.get(pk=7)
-    page.shop.search.update.side_effect = lambda *args, **kwargs: product.save()
-    product.save()
-    product.save()
-    Job.objects.all().run_now()
-    run_jobs()
-    statuses = Job.objects.order_by("pk").values_list("status", flat=True)
-    assert list(statuses) == ["cancelled", "succeeded", "pending"]
-
-
 def test_each_save_postpones_the_job(manual):
     page = manual("dedup.md")
     page.run(DEBOUNCE)
@@ -63,10 +47,17 @@ def test_each_save_postpones_the_job(manual):
         assert (Job.objects.get().run_at - before).total_seconds() >= 4
 
 
-@pytest.mark.parametrize("rerun, prices", [(True, ["4.80", "4.90"]), (False, ["4.80"])])
-def test_save_during_the_run_is_indexed_only_with_rerun(manual, rerun, prices):
+@pytest.mark.parametrize(
+    "option, at_once, later",
+    [
+        ("debounce=True", ["4.80"], ["4.80", "4.90"]),
+        ("rerun=True", ["4.80", "4.90"], ["4.80", "4.90"]),
+        ("debounce=False", ["4.80"], ["4.80"]),
+    ],
+)
+def test_save_during_the_run(manual, option, at_once, later):
     page = manual("dedup.md")
-    page.text = page.text.replace("rerun=True", f"rerun={rerun}")
+    page.text = page.text.replace("debounce=True", option)
     page.run(DEBOUNCE)
 
     def save_once(*args, **kwargs):
@@ -77,7 +68,9 @@ def test_save_during_the_run_is_indexed_only_with_rerun(manual, rerun, prices):
     page.shop.search.update.side_effect = save_once
     Job.objects.all().run_now()
     run_jobs()
-    assert indexed_prices(page) == prices
+    assert indexed_prices(page) == at_once
+    run_jobs(through=10)
+    assert indexed_prices(page) == later
     assert Job.objects.get().status == "succeeded"
 
 

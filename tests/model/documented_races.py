@@ -431,6 +431,7 @@ class Replay:
             self.deferred.append((job.name, partial(_supersede, newer)))
             job.superseded_by = old.superseded_by
             job.rerun, job.next_arg = old.rerun, old.next_arg
+            job.next_run_at = old.next_run_at
 
     def settle(self, real, outcomes):
         verdicts = []
@@ -521,6 +522,7 @@ def _supersede(newer, model, name):
     if job.concurrency_key != newer.concurrency_key:
         return
     if job.status == "running":
-        job.superseded_by, job.rerun, job.next_arg = newer.name, False, None
+        job.superseded_by = newer.name
+        job.withdraw_rerun()
     else:
         model.cancel([name])

@@ -604,7 +604,7 @@ _COLUMNS = [
     *("concurrency_key", "recoveries", "lost_alone", "suspect", "redelivered"),
     *("share", "share_weight"),
 ]
-_TIME_COLUMNS = ["expires_at", "finished_at", "dedup_until"]
+_TIME_COLUMNS = ["expires_at", "finished_at", "dedup_until", "next_run_at"]
 _CONVERTED_FIELDS = [
     *("arg", "next_arg", "errors", "steps", "limits", "dedup_ttl", "awaits_jobs"),
     *("token", "lease_ends", "cancel_requested", "superseded_by"),

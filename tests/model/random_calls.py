@@ -247,6 +247,8 @@ class RandomCalls:
         for flag, needed in needs.items():
             if needed in dedup and self._maybe():
                 dedup[flag] = True
+        if self._maybe(1, 3):
+            dedup["debounce"] = True
         return dedup
 
     def _random_limits(self):

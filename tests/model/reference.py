@@ -162,6 +162,7 @@ class Job:
     cancel_requested: bool = False
     rerun: bool = False
     next_arg: int | None = None
+    next_run_at: int | None = None
     superseded_by: int | None = None
 
     # Crash tracking. A job whose worker was lost becomes a suspect, which means that it
@@ -192,6 +193,9 @@ class Job:
     @property
     def has_rate_or_multiple_limits(self):
         return len(self.limits) > 1 or any(limit.per for limit in self.limits)
+
+    def withdraw_rerun(self):
+        self.rerun, self.next_arg, self.next_run_at = False, None, None
 
 
 class Model:
@@ -359,6 +363,8 @@ class Model:
             raise ExpectedError("ValueError")
         if holder := self._get_dedup_holder(job.queue, job.dedup_id):
             rules = spec.get("dedup", {})
+            if rules.get("debounce"):
+                rules = rules | {"replace": True, "postpone": True, "rerun": True}
             outcome = self._apply_duplicate(holder, job, **rules)
             if rules.get("replace") and outcome in ("replaced", "rerun"):
                 priority = holder.priority
@@ -398,8 +404,9 @@ class Model:
         return None
 
     def _apply_duplicate(
-        self, holder, new, extend=False, replace=False, postpone=False, rerun=False, **_
-    ):
+        self, holder, new, extend=False, replace=False, postpone=False, rerun=False,
+        debounce=False, **_,
+    ):  # fmt: skip
         """Apply a duplicate dispatch's dedup options to the existing job; return the outcome."""
         if holder.task != new.task:
             raise ExpectedError("DedupConflict")
@@ -416,7 +423,9 @@ class Model:
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
             is_too_late = self._expires_before(holder, holder.run_at)
-            if postpone or holder.open_waits or is_too_late:
+            if debounce and holder.attempts and not holder.open_waits:
+                holder.run_at, holder.turn = max(holder.run_at, new.run_at), None
+            elif postpone or holder.open_waits or is_too_late:
                 holder.run_at, holder.turn = new.run_at, None
             if (holder.share, holder.share_weight) != (new.share, new.share_weight):
                 holder.turn = None
@@ -424,6 +433,7 @@ class Model:
             self._set_argument(holder, new.arg)
         if needs_rerun:
             outcome, holder.rerun, holder.superseded_by = "rerun", True, None
+            holder.next_run_at = new.run_at if debounce else None
             if replace:
                 holder.next_arg = new.arg
         elif holder.status == "running" and holder.is_first_run:
@@ -448,7 +458,8 @@ class Model:
                 if job.status == "pending":
                     self._finish(job, "cancelled")
                 elif job.status == "running":
-                    job.superseded_by, job.rerun, job.next_arg = new.name, False, None
+                    job.superseded_by = new.name
+                    job.withdraw_rerun()
 
     # --- Managing jobs (jobs.md). `jobs` is a list of job names. Names of deleted jobs
     # are ignored.
@@ -461,7 +472,8 @@ class Model:
                 self._finish(job, "cancelled")
                 return "cancelled"
             if job.status == "running":
-                job.cancel_requested, job.rerun, job.next_arg = True, False, None
+                job.cancel_requested = True
+                job.withdraw_rerun()
                 return "requested"
             return "unchanged"
 
@@ -1430,17 +1442,18 @@ class Model:
 
     def _finish(self, job, status):
         job.status, job.finished_at = status, self.now
-        job.rerun, job.next_arg = False, None
+        job.withdraw_rerun()
         job.awaits_jobs, job.after_group = False, None
 
     def _start_round(self, job, keep_steps=False):
         """Make the job pending again with a fresh set of attempts, for a retry or a rerun."""
         job.arg = job.arg if job.next_arg is None else job.next_arg
+        run_at = max(self.now, job.next_run_at or self.now)
         if keep_steps:
             self._continue_round(job)
         else:
             self._reset_round(job)
-        job.status, job.run_at, job.turn = "pending", self.now, None
+        job.status, job.run_at, job.turn = "pending", run_at, None
         job.finished_at = job.expires_at = job.superseded_by = None
         job.cancel_requested = job.cancelled_for_predecessor = False
 
@@ -1455,8 +1468,9 @@ class Model:
         # A signal that no run has received is kept for the new round.
         job.signals, job.late_signals = _unreceived_signals(job), set()
         job.loops, job.open_waits, job.passed_waits = {}, {}, set()
-        job.result = job.progress = job.redelivered = job.next_arg = None
-        job.awaits_retry = job.rerun = False
+        job.result = job.progress = job.redelivered = None
+        job.awaits_retry = False
+        job.withdraw_rerun()
         _reset_crash_tracking(job)
 
 

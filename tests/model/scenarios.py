@@ -72,13 +72,14 @@ DEDUP_RULES = {
     "replace": {"replace": True},
     "postpone": {"replace": True, "postpone": True},
     "rerun": {"rerun": True, "replace": True},
+    "debounce": {"debounce": True},
     "extend": {"ttl": 930, "until": "finished", "extend": True},
 }
 
 
 def _duplicate(name, rule, **options):
     dedup = {"id": "a", **DEDUP_RULES[rule]}
-    delay = 150 * name if rule == "postpone" else 0
+    delay = 150 * name if rule in ("postpone", "debounce") else 0
     return dispatch(name, arg=name, delay=delay, dedup=dedup, **options)
 
 
@@ -96,6 +97,23 @@ def _dedup():
                 f"{state}-{rule}-{name}",
                 Scenario(setup, _duplicate(8, rule), competing_call),
             )
+
+
+def _debounce():
+    """The holder's backoff ends between the due times of the two duplicates."""
+    holder = dispatch(1, dedup={"id": "a"}, max_attempts=3)
+    setup = [holder, claim(1), settle(1, "RetryLater", 1300)]
+    competing_calls = COMPETING_CALLS["pending"] | {
+        "debounce": _duplicate(9, "debounce"),
+        "run_now": call("run_now", jobs=[1]),
+    }
+    for name, competing_call in competing_calls.items():
+        yield (
+            f"backoff-{name}",
+            Scenario(setup, _duplicate(8, "debounce"), competing_call),
+        )
+    failing = settle(1, "RetryLater", 1300)
+    yield "running-retry_later", Scenario(setup[:2], _duplicate(8, "debounce"), failing)
 
 
 def _replace_with_key(name, key):
@@ -507,6 +525,7 @@ def _all_scenarios():
     """Yield (name, scenario). Each name starts with the name of the function that built it."""
     families = [_dedup, _keys, _supersedes, _actions, _chains, _followers, _resume]
     families += [
+        _debounce,
         _expiry,
         _limits,
         _signals,

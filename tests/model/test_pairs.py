@@ -29,6 +29,8 @@ DEFAULT_SCENARIOS = [
     "dedup-running-rerun-cancel-atomic",
     "dedup-running-extend-retry_later-atomic",
     "dedup-finished-skip-retry",
+    "debounce-backoff-debounce",
+    "debounce-running-retry_later",
     "keys-same-other",
     "keys-full-success",
     "supersedes-pending-claim",

@@ -217,8 +217,8 @@ class JobAdmin(
                 "dedup_hold",
                 "dedup_ttl",
                 *_make_datetime_displays("dedup_until"),
-                "rerun",
             ),
+            ("rerun", *_make_datetime_displays("next_run_at")),
             ("suppressed", *_make_datetime_displays("last_suppressed_at")),
         ),
         fieldset(

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from django.db import connections, transaction
-from django.db.models import F, Q, QuerySet, Value
+from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Greatest
 
 from django_leasequeue import db, dedup
@@ -201,6 +201,7 @@ def get_duplicate_action(
     if rules.extend and holder.dedup_ttl is not None:
         outcome = DispatchOutcome.EXTENDED
         columns["dedup_until"] = db.DatabaseNow(holder.dedup_ttl)
+    due_at = prepared.run_at or db.DatabaseNow(prepared.delay)
     rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
     ids = [holder.pk] if _depends_on_steps(prepared, holder) else []
     with_steps = find_jobs_with_steps(rows, ids)
@@ -233,8 +234,12 @@ def get_duplicate_action(
             # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
         # A sleep or a wait for a signal is discarded with the steps, and so is its due time.
-        if rules.postpone or reschedule or with_steps.get(holder.pk):
-            columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
+        is_waiting = with_steps.get(holder.pk)
+        if rules.postpone or reschedule or is_waiting:
+            columns["run_at"] = due_at
+            if rules.debounce and holder.attempts and not is_waiting:
+                # Keep the backoff, or during an outage each duplicate would cost an attempt.
+                columns["run_at"] = _later_time_expression(DUE_AT, due_at)
             if holder.concurrency_key is not None or holder.limits is not None:
                 # The postponed job needn't wait for a concurrency or rate limit until it is due.
                 columns["blocked"] = row_updates.unblock_from_limits_expression(
@@ -243,6 +248,7 @@ def get_duplicate_action(
     if needs_rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
+        columns["next_run_at"] = due_at if rules.debounce else None
         if holder.superseded_by is not None:
             # A newer job had marked this one for cancellation, but the rerun request is
             # more recent and overrides that.
@@ -256,7 +262,9 @@ def get_duplicate_action(
     elif holder.expires_at is not None and _may_expire_while_claimed(holder):
         # The existing job will do the work of this dispatch, so it must not expire
         # sooner than a new job would have.
-        columns["expires_at"] = _later_expiry_expression(prepared)
+        columns["expires_at"] = prepared.expires_at and _later_time_expression(
+            F("expires_at"), prepared.expires_at
+        )
     return DuplicateAction(outcome, columns)
 
 
@@ -282,16 +290,13 @@ def _may_expire_while_claimed(holder: Job) -> bool:
     )
 
 
-def _later_expiry_expression(prepared: PreparedJob) -> Greatest | None:
-    """Return an SQL expression for the later of the existing job's and the dispatch's expiry.
-
-    Return None if the dispatch never expires.
-    """
-    expires_at, field = prepared.expires_at, UTCDateTimeField()
-    if expires_at is None:
-        return None
-    new = Value(expires_at, field) if isinstance(expires_at, datetime) else expires_at
-    return Greatest("expires_at", new, output_field=field)
+def _later_time_expression(
+    stored: F | Expression, new: datetime | Expression
+) -> Greatest:
+    """Return an SQL expression for the later of the existing job's time and the dispatch's."""
+    field = UTCDateTimeField()
+    value = Value(new, field) if isinstance(new, datetime) else new
+    return Greatest(stored, value, output_field=field)
 
 
 def _get_changed_limit_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]:

@@ -31,6 +31,7 @@ class JobColumns(TypedDict, total=False):
     last_token: Combinable
 
     run_at: datetime | Combinable
+    next_run_at: None
     unblocked_at: Combinable
     started_at: Combinable
     finished_at: Combinable | None

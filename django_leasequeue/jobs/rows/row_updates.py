@@ -78,6 +78,7 @@ CLEAR_RERUN_REQUEST: JobColumns = {
     "rerun": False,
     "next_args": None,
     "next_kwargs": None,
+    "next_run_at": None,
 }
 
 
@@ -405,21 +406,23 @@ def build_not_started_columns() -> JobColumns:
 
 
 def build_restart_columns() -> JobColumns:
-    """Return the column values that restart a job with fresh attempts, due now.
+    """Return the column values that restart a job with fresh attempts.
 
-    If new arguments were stored for the next run (`next_args`, `next_kwargs`), they
-    become the job's arguments. Keep the order of the keys: MySQL assigns from left to
-    right, and must copy those two columns before clearing them.
+    The job keeps its arguments and is due now, unless a rerun request has stored other
+    arguments or a later time. Keep the order of the keys: MySQL assigns from left to
+    right, and must read the request before clearing it.
     """
-    text = TextField()
+    text, now = TextField(), db.DatabaseNow()
+    # Earlier releases end a request without clearing `next_run_at`, so check `rerun` too.
+    is_delayed = When(rerun=True, next_run_at__gt=now, then=F("next_run_at"))
     return {
+        "run_at": Case(is_delayed, default=now, output_field=UTCDateTimeField()),
         "args": Coalesce(F("next_args"), F("args"), output_field=text),
         "kwargs": Coalesce(F("next_kwargs"), F("kwargs"), output_field=text),
         **build_attempt_reset_columns(),
         "cancel_requested_at": None,
         "superseded_by": None,
         "expires_at": None,
-        "run_at": db.DatabaseNow(),
     }
 
 

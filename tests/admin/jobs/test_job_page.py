@@ -166,6 +166,7 @@ OPTIONAL_FIELDS = [
     *("rerun", "suppressed", "last_suppressed_at", "concurrency_key", "blocked"),
     "concurrency_limit",
     "superseded_by",
+    "next_run_at",
     *("awaited_group", "schedule", "tick"),
 ]
 
@@ -214,6 +215,7 @@ def test_optional_fields_are_shown_when_set(admin_client):
         "dedup_ttl": timedelta(1),
         "dedup_until": NOON,
         "rerun": True,
+        "next_run_at": NOON,
         "suppressed": 3,
         "last_suppressed_at": NOON,
         "concurrency_key": "c",

@@ -61,6 +61,7 @@ def test_job_defaults():
         "kwargs": {},
         "next_args": None,
         "next_kwargs": None,
+        "next_run_at": None,
         "group": None,
         "priority": 0,
         "status": "pending",

@@ -277,6 +277,7 @@ NEW_JOB_COLUMNS = {
 DEFAULTS = {
     "next_args": None,
     "next_kwargs": None,
+    "next_run_at": None,
     "group": None,
     "priority": 0,
     "round": 1,
