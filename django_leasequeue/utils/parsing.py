@@ -23,29 +23,42 @@ class AmbiguousInput(ValueError):
 
 # --- Durations
 
-_SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+# The units, in the order in which they are written. The words are those that commands print.
+_SECONDS_PER_UNIT = {
+    "w|weeks?": 7 * 86400,
+    "d|days?": 86400,
+    "h|hours?": 3600,
+    "m|min|minutes?": 60,
+    "s|seconds?": 1,
+    "ms": 0.001,
+}
 _NUMBER_PATTERN = r"[0-9]+(?:\.[0-9]+)?"
-_DURATION_RE = re.compile(rf"({_NUMBER_PATTERN})([smhdwM]?)")
+_NUMBERS_WITH_UNITS_PATTERN = "(?=[0-9])" + "".join(
+    f"(?:({_NUMBER_PATTERN}) ?(?:{unit}) ?)?" for unit in _SECONDS_PER_UNIT
+)
+_DURATION_RE = re.compile(f"{_NUMBERS_WITH_UNITS_PATTERN}|({_NUMBER_PATTERN})(M?)")
 
 
 def parse_duration(text: str) -> float:
-    """Return a duration such as "90", "90s", "15m", "1.5h", "7d" or "4w" in seconds."""
+    """Return a duration such as "90", "90s", "1.5h", "1h30m" or "7 days" in seconds."""
     match = _DURATION_RE.fullmatch(text.strip())
     if match is None:
         raise ValueError(
-            f"{text!r} is not a valid duration; write seconds, or 15m, 1.5h, 7d, 4w."
+            f"{text!r} is not a valid duration; write seconds, or 15m, 1h30m, 7d, 4w."
         )
-    number, unit = match.groups()
-    if unit == "M":
+    *counts, number, capital_m = match.groups("0")
+    if capital_m == "M":
         raise AmbiguousInput(
             f"{text!r} could mean minutes or months; write {number}m for minutes, or "
             f"{float(number) * 30:g}d for months of 30 days."
         )
-    return to_seconds(float(number) * _SECONDS_PER_UNIT[unit], label="the duration")
+    parts = zip(counts, _SECONDS_PER_UNIT.values(), strict=True)
+    seconds = float(number) + sum(float(count) * unit for count, unit in parts)
+    return to_seconds(seconds, label="the duration")
 
 
 def is_duration(text: str) -> bool:
-    """Return whether the text has the form of a duration: a number with or without a unit."""
+    """Return whether the text has the form of a duration: a number, or numbers with units."""
     return _DURATION_RE.fullmatch(text.strip()) is not None
 
 
@@ -137,6 +150,7 @@ _ISO_FORMATS: dict[type, tuple[str, str]] = {
 _DOTTED_TIME_RE = re.compile(
     rf"({_ISO_DATE_PATTERN}[T ])(\d\d?)[.,]([0-5]\d)", re.ASCII
 )
+_ABBREVIATED_ZONE_RE = re.compile(r"(.+\d) ([A-Za-z]{3,})", re.ASCII)
 _SLASHED_DATE_RE = re.compile(r"(\d\d?)/(\d\d?)/(\d{4}|\d\d)\b", re.ASCII)
 
 
@@ -154,8 +168,13 @@ def parse_time(text: str) -> datetime:
 
 
 def parse_iso(cls: type[date | time], text: str) -> Any:
-    """Parse an ISO 8601 date, time or datetime. Without an offset, the value is naive."""
-    stripped = text.strip()
+    """Parse an ISO 8601 date, time or datetime. Without an offset, the value is naive.
+
+    As in the output of commands, a datetime may have "UTC" or "CEST" in place of an offset.
+    """
+    stripped, abbreviation = text.strip(), None
+    if cls is datetime and (match := _ABBREVIATED_ZONE_RE.fullmatch(stripped)):
+        stripped, abbreviation = match.groups()
     if dotted := _DOTTED_TIME_RE.match(stripped):
         day, hour, digits = dotted.groups()
         clock = f"{hour:0>2}:{digits}"
@@ -165,10 +184,40 @@ def parse_iso(cls: type[date | time], text: str) -> Any:
         )
     reject_ambiguous_day_month(stripped)
     pattern, example = _ISO_FORMATS[cls]
+    value: Any = None
     if re.fullmatch(pattern, stripped, re.ASCII | re.IGNORECASE):
         with suppress(ValueError):
-            return cls.fromisoformat(stripped.upper())
-    raise ValueError(f"{text!r} is not a valid time; write {example}.")
+            value = cls.fromisoformat(stripped.upper())
+    if value is None or (abbreviation and timezone.is_aware(value)):
+        raise ValueError(f"{text!r} is not a valid time; write {example}.")
+    return _apply_abbreviation(value, abbreviation) if abbreviation else value
+
+
+def _apply_abbreviation(value: datetime, abbreviation: str) -> datetime:
+    """Give a naive datetime the offset of "UTC", or of an abbreviation of the current zone.
+
+    Other abbreviations aren't looked up, since "CST" and "IST" each stand for several offsets.
+    """
+    zone = timezone.get_current_timezone()
+    readings = [
+        value.replace(tzinfo=tzinfo, fold=fold)
+        for tzinfo in (UTC, zone)
+        for fold in (0, 1)
+    ]
+    matches = {
+        at.isoformat()
+        for at in readings
+        if str(at.tzname()).upper() == abbreviation.upper()
+    }
+    if not matches:
+        raise ValueError(
+            f"{zone} doesn't use {abbreviation} at {value}; write UTC, or an offset such "
+            "as +02:00."
+        )
+    if len(matches) > 1:
+        reject_ambiguous_local_time(value)
+    # Return a fixed offset, because Python ignores `fold` when it compares times of one zone.
+    return datetime.fromisoformat(matches.pop())
 
 
 def reject_ambiguous_day_month(text: str) -> None:

@@ -15,14 +15,19 @@ def format_local_time(value: datetime) -> str:
     """Format a datetime in the current time zone, with a precision of seconds.
 
     Django's date formatting isn't used, because with USE_TZ = False it would display
-    UTC as if it were local time.
+    UTC as if it were local time. parsing.parse_time() reads the result.
     """
     try:
         value = timezone.localtime(value)
     # The value is too close to datetime.min or datetime.max to convert.
     except OverflowError:
         return value.isoformat(sep=" ")
-    return value.strftime("%Y-%m-%d %H:%M:%S %Z")
+    other = value.replace(fold=1 - value.fold)
+    # A zone may set its clocks back and keep its abbreviation, as Moscow did in 2014.
+    if other.utcoffset() != value.utcoffset() and other.tzname() == value.tzname():
+        return value.isoformat(" ", "seconds")
+    # strftime() doesn't pad the year on every platform.
+    return f"{value.date()} {value:%H:%M:%S %Z}"
 
 
 def serialize_datetimes(values: dict[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.management.actions.job_actions import ACTION_SUBCOMMANDS
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
 
@@ -91,7 +91,7 @@ def test_read_only_subcommand_warns_about_ambiguous_number(subcommand, capsys):
     assert re.search(r"could be a year .* read as seconds", err)
 
 
-@pytest.mark.parametrize("text", ["2026s", "3600", "1.5h", "1d"])
+@pytest.mark.parametrize("text", ["2026s", "3600", "1.5h", "1h30m", "1d"])
 def test_documented_durations_still_delete(text):
     _, new = create_finished_job(2 * DAY), create_finished_job(0)
     call_command("jobs", "delete", "--older-than", text, "--yes", verbosity=0)
@@ -102,6 +102,52 @@ def test_cutoff_is_printed_in_the_current_time_zone(capsys):
     with timezone.override("Europe/Berlin"):
         call_command("jobs", "delete", "--until=2001-07-01T08:00Z", "--yes")
     assert "Only jobs before 2001-07-01 10:00:00 CEST, " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+@pytest.mark.parametrize(
+    ("zone", "instant"),
+    [
+        ("UTC", "2049-07-01T08:00:00Z"),
+        # 02:30 occurs twice on this day.
+        ("Europe/Berlin", "2049-10-31T00:30:00Z"),
+        ("Europe/Berlin", "2049-10-31T01:30:00Z"),
+        ("America/Sao_Paulo", "2049-07-01T08:00:00Z"),
+    ],
+)
+def test_every_time_option_reads_a_printed_time(
+    settings, capsys, use_tz, zone, instant
+):
+    def run(*arguments):
+        call_command(*arguments)
+        return capsys.readouterr().out
+
+    def run_json(*arguments):
+        return json.loads(run("jobs", *arguments, "--json"))
+
+    settings.USE_TZ, settings.TIME_ZONE = use_tz, zone
+    at, task = datetime.fromisoformat(instant), "tests.tasks.add"
+    ended = JobFactory(failed=True, finished_at=at).pk
+    JobFactory(failed=True, finished_at=at - timedelta(seconds=1))
+    [shown] = re.findall(r"(?m)^finished.at +(.+)", run("jobs", "show", ended))
+    for text in (shown, run_json("show", ended)["finished_at"]):
+        found = run_json("list", "--status=failed", "--since", text)
+        assert [job["id"] for job in found] == [ended]
+        assert len(run_json("list", "--status=failed", "--until", text)) == 1
+        for report in ("errors", "stats"):
+            assert f"to {shown}" in run("jobs", report, "--since=1h", "--until", text)
+        changed = JobFactory().pk
+        run_json("change", changed, "--run-at", text, "--yes")
+        added = run_json("dispatch", task, "--args=[1,2]", "--run-at", text)
+        jobs = Job.objects.filter(pk__in=[changed, added["id"]])
+        assert [job.run_at for job in jobs] == [at, at]
+        for option in ("starts", "ends"):
+            rule = ["--task", task, "--args=[1,2]", "--every=1h", f"--{option}", text]
+            run_json("schedules", "put", "s", *rule)
+            assert getattr(Schedule.objects.get(), f"{option}_at") == at
+        run("pausequeue", "mail", "--until", text)
+        assert Queue.objects.get(name="mail").resumes_at == at
+        run("resumequeue", "mail")
 
 
 def test_cutoff_is_printed_to_stderr_with_json(capsys):

@@ -6,17 +6,24 @@ from datetime import timezone as fixed_zone
 from zoneinfo import ZoneInfo
 
 import pytest
-from django.utils import timezone
-from hypothesis import given, settings
+from django.utils import timezone, translation
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import typed_json
 from django_leasequeue.clock import MAX_DURATION_SECONDS
+from django_leasequeue.management.terminal import to_json
+from django_leasequeue.schedules.times import find_utc_offset_change
 from django_leasequeue.utils.parsing import (
     get_non_duration_meaning,
     parse_duration,
     parse_json,
     parse_time,
+)
+from django_leasequeue.utils.time_formats import (
+    format_duration,
+    format_estimated_duration,
+    format_local_time,
 )
 
 seeded = settings(derandomize=True, database=None, max_examples=60)
@@ -39,6 +46,27 @@ def test_a_duration_equals_its_timedelta(hundredths, unit, padding):
 
 
 @seeded
+@given(
+    st.dictionaries(st.sampled_from(list(UNITS)), st.integers(0, 999), min_size=1),
+    st.sampled_from(["", " "]),
+)
+def test_the_parts_of_a_duration_add_up(counts, space):
+    text = space.join(f"{counts[unit]}{unit}" for unit in "wdhms" if unit in counts)
+    expected = timedelta(**{UNITS[unit]: count for unit, count in counts.items()})
+    assert parse_duration(text) == expected.total_seconds()
+
+
+@pytest.mark.parametrize(
+    "seconds", [0, 0.038, 1, 1.5, 89, 60, 180, 3600, 5340, 7200, 190_800, 864_000]
+)
+def test_printed_durations_can_be_entered_again(seconds):
+    with translation.override(None):
+        assert parse_duration(format_duration(seconds)) == int(seconds)
+        estimate = format_estimated_duration(seconds)
+        assert parse_duration(estimate) == pytest.approx(seconds)
+
+
+@seeded
 @given(st.text("0123456789.,_-e smhdwMy٣", max_size=5))
 def test_any_text_is_a_valid_duration_or_a_value_error(text):
     try:
@@ -46,12 +74,16 @@ def test_any_text_is_a_valid_duration_or_a_value_error(text):
     except ValueError:
         return
     assert 0 <= seconds <= MAX_DURATION_SECONDS
-    assert set(text.strip()) <= set("0123456789.smhdw")
+    assert set(text.strip()) <= set("0123456789. smhdw")
 
 
 @pytest.mark.parametrize(
     "text",
-    ["", "h", "-5", "1y", "1mo", "1 h", "9999w", "1e3", "1_000", "1,5", "nan", "٢٠٢٦"],
+    [
+        *["", "h", "-5", "1y", "1mo", "9999w", "1e3", "1_000", "1,5", "nan", "٢٠٢٦"],
+        # The "m" of "1m2d" would be meant as months.
+        *["1h30", "1h30M", "1m2d", "1h1h", "1h-30m", "1 30m", "1 month"],
+    ],
 )
 def test_invalid_durations(text):
     with pytest.raises(ValueError, match="duration"):
@@ -182,11 +214,46 @@ def test_a_local_time_is_accepted_if_it_occurs_exactly_once(change, quarters):
         ("20491224T1830", "2049-12-24T18:30+01:00"),
         ("2049-12-24t18:30z", "2049-12-24T18:30+00:00"),
         ("2049-12-24 18:30:15 +0200", "2049-12-24T18:30:15+02:00"),
+        ("2049-12-24 18:30 utc", "2049-12-24T18:30+00:00"),
     ],
 )
 def test_other_iso_forms(text, expected):
     with timezone.override("Europe/Berlin"):
         assert parse_time(text) == datetime.fromisoformat(expected)
+
+
+@settings(seeded, max_examples=300)
+@given(
+    st.timezones(),
+    st.datetimes(timezones=st.just(UTC)) | TIMES,
+    st.integers(-7200, 7200),
+)
+@example(ZoneInfo("Europe/Berlin"), datetime(2025, 10, 1, tzinfo=UTC), -1)
+@example(ZoneInfo("Europe/Berlin"), datetime(2025, 10, 1, tzinfo=UTC), 0)
+@example(ZoneInfo("Europe/Moscow"), datetime(2014, 10, 1, tzinfo=UTC), 0)
+@example(ZoneInfo("Australia/Lord_Howe"), datetime(2025, 4, 1, tzinfo=UTC), 0)
+@example(ZoneInfo("Pacific/Guam"), datetime(2025, 1, 1, tzinfo=UTC), 0)
+@example(ZoneInfo("Asia/Kathmandu"), datetime(2025, 1, 1, tzinfo=UTC), 0)
+@example(ZoneInfo("Asia/Tokyo"), datetime.min.replace(tzinfo=UTC), 0)
+@example(ZoneInfo("Asia/Tokyo"), datetime.max.replace(tzinfo=UTC, microsecond=0), 0)
+def test_printed_times_can_be_entered_again(zone, at, seconds):
+    """If the clocks change within a year of `at`, a time near that change is tried."""
+    at = at.replace(tzinfo=UTC)
+    if 1 < at.year < 9998 and (
+        change := find_utc_offset_change(at, at + timedelta(days=365), zone)
+    ):
+        at = change + timedelta(seconds=seconds)
+    whole = at.replace(microsecond=0)
+    with timezone.override(zone):
+        assert parse_time(json.loads(to_json(at))) == at
+        text = format_local_time(whole)
+        assert parse_time(text) == whole
+        assert parse_json(f'datetime("{text}")') == whole
+
+
+def test_an_abbreviation_with_two_offsets_is_ambiguous():
+    with timezone.override("Europe/Moscow"), pytest.raises(ValueError, match="twice"):
+        parse_time("2014-10-26 01:30:00 MSK")
 
 
 def test_a_day_whose_midnight_is_skipped_starts_after_the_gap():
@@ -206,6 +273,9 @@ def test_a_day_whose_midnight_is_skipped_starts_after_the_gap():
         ("2049-12-24 18:30.15", "not a valid time"),
         ("2049-12-24+02:00", "not a valid time"),
         ("1801011012345", "not a valid time"),
+        ("2049-12-24 18:30 CEST", "Europe/Berlin doesn't use CEST at 2049-12-24"),
+        ("2049-12-24 18:30 CST", "doesn't use CST .*; write UTC, or an offset"),
+        ("2049-12-24 18:30+02:00 UTC", "not a valid time"),
         ("2049-02-30", "not a valid time"),
         ("24.12.2049", "not a valid time"),
         ("", "not a valid time"),
@@ -257,7 +327,7 @@ def test_unclear_time_in_json_is_rejected(text):
         parse_json(f'{{"when": [{text}]}}')
 
 
-@pytest.mark.parametrize("text", ["90m", "1.5h", "5400", "1:30:00", "PT90M"])
+@pytest.mark.parametrize("text", ["90m", "1.5h", "1h30m", "5400", "1:30:00", "PT90M"])
 def test_duration_in_json_has_several_notations(text):
     assert parse_json(f'timedelta("{text}")').total_seconds() == 5400
 
