@@ -22,6 +22,15 @@ _UTC_OFFSET_SEARCH_STEP = timedelta(hours=12)
 # The start date for validating a cron expression. Any date would do, but starting in a
 # leap year finds 29 February quickly.
 _CRON_VALIDATION_START_DATE = datetime(2000, 1, 1)  # noqa: DTZ001
+_CRON_SHORTCUTS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 
 class ScheduleTimes(Protocol):
@@ -52,6 +61,19 @@ def build_schedule_times(
             IntervalTimes(text, starts or anchor), starts, ends
         )
     raise ValueError(f"A schedule's kind must be 'cron' or 'every', not {kind!r}.")
+
+
+def expand_cron_shortcut(text: str) -> str:
+    """Return the five fields for a shortcut such as "@daily", and other lines unchanged.
+
+    Only the fields are stored, since workers of earlier releases can't read a shortcut.
+    """
+    if text.startswith("@") and text.lower() not in _CRON_SHORTCUTS:
+        raise ValueError(
+            f"{text!r} is not a valid cron line: the only shortcuts are "
+            f"{', '.join(_CRON_SHORTCUTS)}."
+        )
+    return _CRON_SHORTCUTS.get(text.lower(), text)
 
 
 class CronTimes:

@@ -7,10 +7,11 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple, Never, TypeGuard
+from zoneinfo import ZoneInfo
 
 from django.conf import settings
 
@@ -30,6 +31,7 @@ from django_leasequeue.schedules.times import (
     EVERY,
     ScheduleTimes,
     build_schedule_times,
+    expand_cron_shortcut,
 )
 from django_leasequeue.shares import ShareOption, as_share, share_from_json
 from django_leasequeue.tasks.values import serialization
@@ -215,13 +217,13 @@ def _to_stored_arguments(label: str, value: list[Any] | dict[str, Any]) -> Any:
     return serialization.load(dump(mark_without_annotations(value)))
 
 
-def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
+def cron(text: str, tz: str | tzinfo | None = None, **options: Any) -> Recurrence:
     """Run a task on a cron schedule: `cron("30 2 * * MON-FRI", tz="Europe/Paris")`.
 
     - `text`: minute, hour, day of month, month and day of week, as in crontab(5). Names, `L`,
       `LW` and `MON#2` are supported. With six fields, the seconds come first. With `+` before
-      the day of week, both day fields must match.
-    - `tz`: an IANA time zone name, by default the project's TIME_ZONE.
+      the day of week, both day fields must match. Shortcuts such as `@daily` work too.
+    - `tz`: an IANA time zone name or a ZoneInfo, by default the project's TIME_ZONE.
     - `name`: the schedule's name, by default the task's.
     - `args`, `kwargs`: JSON values, the same for each run. To vary them, use
       signals.before_schedule.
@@ -241,7 +243,10 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
     """
     if not isinstance(text, str):
         raise TypeError(f"A cron line must be a str, not {type(text).__name__}.")
-    return Recurrence(kind=CRON, text=" ".join(text.split()), tz=tz, **options)
+    # Other time zone objects are rejected, since their names needn't be IANA's.
+    zone: Any = str(tz) if isinstance(tz, ZoneInfo) or tz is UTC else tz
+    text = expand_cron_shortcut(" ".join(text.split()))
+    return Recurrence(kind=CRON, text=text, tz=zone, **options)
 
 
 def every(

@@ -21,7 +21,7 @@ from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.declarations import get_definition_digest
-from django_leasequeue.schedules.times import CRON
+from django_leasequeue.schedules.times import CRON, expand_cron_shortcut
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.manual import get_manual_tasks
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
@@ -121,6 +121,15 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             "ends_at": _("The schedule has no ticks at or after this time."),
             "limit": _("The schedule ends after this many jobs."),
         }
+
+    def clean_expression(self) -> str:
+        """Replace a cron shortcut such as "@daily" with its five fields."""
+        text: str = self.cleaned_data["expression"]
+        try:
+            is_cron = self.cleaned_data.get("kind", self.instance.kind) == CRON
+            return expand_cron_shortcut(text) if is_cron else text
+        except ValueError as error:
+            raise ValidationError(str(error)) from error
 
     def clean(self) -> dict[str, Any]:
         """Reject a schedule that would be unable to dispatch jobs.

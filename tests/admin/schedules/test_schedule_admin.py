@@ -98,6 +98,14 @@ def test_adding_schedule_shows_upcoming_ticks(admin_client):
     assert Schedule.objects.get().next_tick > before
 
 
+def test_cron_shortcut_is_stored_as_five_fields(admin_client):
+    add_schedule(admin_client, expression="@daily")
+    schedule = Schedule.objects.get()
+    assert schedule.expression == "0 0 * * *"
+    admin_client.post(schedule_url(schedule), schedule_form_data(expression="@hourly"))
+    assert Schedule.objects.get().expression == "0 * * * *"
+
+
 @pytest.mark.parametrize(
     ("expression", "warns"),
     [
@@ -189,7 +197,8 @@ def test_dedup_option_accepts_string_or_object(admin_client):
     "values, why",
     [
         ({"expression": "0 0 31 2 *"}, "not a valid cron line"),
-        ({"expression": "@daily"}, "wrong number of fields"),
+        ({"expression": "@reboot"}, "the only shortcuts"),
+        ({"kind": "every", "expression": "@daily"}, "@daily"),
         ({"kind": "every", "expression": "soon"}, "whole number of seconds"),
         ({"tz": "Mars/Base"}, "no time zone"),
         ({"task": "tests.tasks.ad"}, "No task is registered"),

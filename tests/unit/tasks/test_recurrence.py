@@ -1,6 +1,6 @@
 """Tests for the times at which a schedule fires (its ticks), including DST changes."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
 
@@ -186,6 +186,32 @@ def test_days_with_a_clock_change_are_detected():
     assert not is_dst_change_day(utc(2026, 3, 29, 22, 30), zone)
 
 
+@pytest.mark.parametrize(
+    "text, fields",
+    [
+        ("@hourly", "0 * * * *"),
+        ("@daily", "0 0 * * *"),
+        (" @MIDNIGHT ", "0 0 * * *"),
+        ("@weekly", "0 0 * * 0"),
+        ("@monthly", "0 0 1 * *"),
+        ("@yearly", "0 0 1 1 *"),
+        ("@annually", "0 0 1 1 *"),
+    ],
+)
+def test_cron_shortcut_is_stored_as_five_fields(text, fields):
+    assert cron(text).columns("task")["expression"] == fields
+
+
+@pytest.mark.parametrize("zone, name", [(ZoneInfo(BERLIN), BERLIN), (UTC, "UTC")])
+def test_time_zone_object_is_stored_as_its_name(zone, name):
+    assert cron("0 2 * * *", tz=zone).columns("task")["tz"] == name
+
+
+def test_fixed_offset_is_not_mistaken_for_the_zone_of_its_name():
+    with pytest.raises(ValueError, match="not a known time zone"):
+        cron("0 2 * * *", tz=timezone(timedelta(hours=1), "CET"))
+
+
 # --- Invalid schedules
 
 
@@ -196,7 +222,8 @@ def test_days_with_a_clock_change_are_detected():
         ("0 0 30 2,2 *", "bad day-of-month"),
         ("* * */20 * 1L", "it matches no day in fifty years"),
         ("61 * * * *", "bad minute"),
-        ("@daily", "wrong number of fields"),
+        ("@reboot", "the only shortcuts are @hourly, @daily"),
+        ("@daily 7", "the only shortcuts"),
         ("* * * *", "wrong number of fields"),
         ("* * * * MON#9", "bad day-of-week"),
         ("* * L/x * *", "bad day-of-month"),
