@@ -50,6 +50,7 @@ from django_leasequeue.tasks.recurrence import (
     OVERLAP_SKIP,
     Recurrence,
 )
+from django_leasequeue.tasks.values.arguments import with_received_arguments
 from django_leasequeue.utils.bidi import escape_bidi_controls
 from django_leasequeue.utils.loggers import PackageLogger
 from django_leasequeue.utils.validation import check_storable_string
@@ -133,7 +134,9 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
             options["args"] = args
         if kwargs is not None:
             options["kwargs"] = kwargs
-        columns = replace(when, **options).columns(registry.get_task_name(task))
+        when, resolved = replace(when, **options), registry.resolve(task)
+        when = with_received_arguments(resolved, when, resolved.annotations)
+        columns = when.columns(registry.get_task_name(task))
         firing.validate_schedule(Schedule(name=name, **columns), rows.db)
         if name in _get_schedules_declared_in_code():
             raise _declared_in_code_error(name)

@@ -4,7 +4,6 @@ All options are validated when the task is defined.
 """
 
 import inspect
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -44,7 +43,7 @@ from django_leasequeue.outcomes import Outcome
 from django_leasequeue.shares import Share, ShareOption, as_share
 from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.values.annotations import TaskAnnotations
-from django_leasequeue.tasks.values.arguments import dump_typed_arguments
+from django_leasequeue.tasks.values.arguments import with_received_arguments
 from django_leasequeue.tasks.values.redaction import (
     Redaction,
     RedactOption,
@@ -231,7 +230,7 @@ class TaskOptions:
         self._set_option(
             "schedule",
             normalize_schedules(
-                self.name, self.schedule, self._check_schedule_arguments
+                self.name, self.schedule, self._clean_schedule_arguments
             ),
         )
         self._check_dedup_and_limits()
@@ -241,19 +240,12 @@ class TaskOptions:
         # The dataclass is frozen, so a plain assignment would raise.
         object.__setattr__(self, option, value)
 
-    def _check_schedule_arguments(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> None:
-        self.bind(args, kwargs)
+    def _clean_schedule_arguments(self, recurrence: Recurrence) -> Recurrence:
+        self.bind(recurrence.args, recurrence.kwargs)
         # Don't use self.annotations, which would cache what it evaluates now: an
         # annotation may name a class that the module defines further down.
-        dump_typed_arguments(
-            self,
-            list(args),
-            dict(kwargs),
-            sys.maxsize,
-            TaskAnnotations(self.func, self.signature),
-        )
+        annotations = TaskAnnotations(self.func, self.signature)
+        return with_received_arguments(self, recurrence, annotations)
 
     def _check_run_options(self) -> None:
         """Validate the options for attempts, recoveries, backoff, time limits and context."""
@@ -485,11 +477,11 @@ def check_priority(value: int) -> int:
 def normalize_schedules(
     task: str,
     schedule: Any,
-    check_arguments: Callable[[Sequence[Any], Mapping[str, Any]], None],
+    clean_arguments: Callable[[Recurrence], Recurrence],
 ) -> tuple[Recurrence, ...]:
     """Normalize a task's `schedule` option to a tuple of named Recurrences.
 
-    The option may be None, one Recurrence or several. `check_arguments` must raise
+    The option may be None, one Recurrence or several. `clean_arguments` must raise
     TypeError for arguments that don't match the task. Raises TypeError or ValueError
     with the name of the task or schedule.
     """
@@ -511,9 +503,9 @@ def normalize_schedules(
         raise ValueError(
             f"Two schedules of {task!r} have the same name. Give each its own name=."
         )
-    for recurrence in by_name.values():
+    for name, recurrence in by_name.items():
         try:
-            check_arguments(recurrence.args, recurrence.kwargs)
+            by_name[name] = clean_arguments(recurrence)
         except TypeError as error:
             raise TypeError(f"Schedule {recurrence.name!r}: {error}") from None
     return tuple(rule.without_import_time() for rule in by_name.values())

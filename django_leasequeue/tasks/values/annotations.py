@@ -3,7 +3,8 @@
 Such an argument is stored as an AnnotatedValue, such as `Color("red")`. The name in the
 row only chooses among the classes that the annotation names at that position, so a row
 can't cause an import. A list or a string is stored as it is, and arrives as it is,
-whatever its annotation says.
+whatever its annotation says. Where the annotation names no enum, a member of a str or int
+enum is stored as its value, and arrives as that.
 
 Results are stored as earlier releases store them, with tuples as lists and members of
 str and int enums as their values, because processes of those releases still read them.
@@ -21,6 +22,7 @@ from types import NoneType, UnionType
 from typing import Any, ForwardRef, NamedTuple, get_args, get_origin
 
 from django_leasequeue import typed_json
+from django_leasequeue.tasks.values.serialization import is_str_or_int_enum
 from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils import user_code
 
@@ -77,7 +79,7 @@ class TaskAnnotations:
         Arguments that were read from a row have AnnotatedValues already, which are
         checked. All other values are left for serialization.dump() to accept or reject.
         """
-        return self._convert_arguments(args, kwargs, _mark_argument)
+        return self._convert_arguments(args, kwargs, _mark_or_flag_argument)
 
     def rebuild_arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -228,6 +230,15 @@ def _mark_argument(value: Any, classes: list[type]) -> Any:
     else:
         stored = value.value if type(value.value) in _ENUM_VALUE_TYPES else value.name
     return AnnotatedValue(name, stored, is_checked=True)
+
+
+def _mark_or_flag_argument(value: Any, classes: list[type]) -> Any:
+    marked = _mark_argument(value, classes)
+    expects_member = any(issubclass(cls, Enum) for cls in classes)
+    if expects_member and is_str_or_int_enum(type(marked)):
+        # The task would get a plain value. serialization.dump() rejects this unchecked one.
+        return AnnotatedValue(_get_type_name(type(marked)), marked.value)
+    return marked
 
 
 def _rebuild_argument(value: Any, classes: list[type]) -> Any:

@@ -5,7 +5,9 @@ Tasks of django.tasks keep Django's rules, and so take and return only plain JSO
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from django_leasequeue.tasks.values import serialization
@@ -16,6 +18,7 @@ from django_leasequeue.tasks.values.annotations import (
 
 if TYPE_CHECKING:
     from django_leasequeue.tasks.options import TaskOptions
+    from django_leasequeue.tasks.recurrence import Recurrence
 
 
 def dump_typed_arguments(
@@ -26,26 +29,36 @@ def dump_typed_arguments(
     annotations: TaskAnnotations | None = None,
 ) -> tuple[str, str]:
     """Return the texts to store for args and kwargs. Raise the errors of serialization.dump()."""
-    if task.framework_adapter is None:
-        # Most arguments have no tuples or enums, and are stored without reading annotations.
-        with suppress(TypeError):
-            return _dump(task, args, kwargs, max_bytes)
-        args, kwargs = (annotations or task.annotations).mark_arguments(args, kwargs)
-    return _dump(task, args, kwargs, max_bytes)
+    if task.framework_adapter is not None:
+        return _dump(task, args, kwargs, max_bytes=max_bytes)
+    # Most arguments have no tuples or enums, and are stored without reading annotations.
+    with suppress(TypeError):
+        return _dump(task, args, kwargs, max_bytes=max_bytes, typed=True)
+    args, kwargs = (annotations or task.annotations).mark_arguments(args, kwargs)
+    return _dump(task, args, kwargs, max_bytes=max_bytes, typed=True, members=True)
 
 
 def _dump(
-    task: TaskOptions, args: list[Any], kwargs: dict[str, Any], max_bytes: int
+    task: TaskOptions, args: list[Any], kwargs: dict[str, Any], **options: Any
 ) -> tuple[str, str]:
-    typed, names = task.framework_adapter is None, task.positional_parameter_names
+    names = task.positional_parameter_names
     return (
-        serialization.dump(
-            args, label="args", max_bytes=max_bytes, names=names, typed=typed
-        ),
-        serialization.dump(kwargs, label="kwargs", max_bytes=max_bytes, typed=typed)
-        if kwargs
-        else "{}",
+        serialization.dump(args, label="args", names=names, **options),
+        serialization.dump(kwargs, label="kwargs", **options) if kwargs else "{}",
     )
+
+
+def with_received_arguments(
+    task: TaskOptions, recurrence: Recurrence, annotations: TaskAnnotations
+) -> Recurrence:
+    """Return a copy of a recurrence that has its arguments as the task will receive them.
+
+    Only the task decides whether an enum member is stored as a member or as its value.
+    """
+    args, kwargs = list(recurrence.args), dict(recurrence.kwargs or {})
+    texts = dump_typed_arguments(task, args, kwargs, sys.maxsize, annotations)
+    args, kwargs = annotations.rebuild_arguments(*serialization.load_many(texts))
+    return replace(recurrence, args=args, kwargs=kwargs)
 
 
 def rebuild_arguments(task: TaskOptions, args: Any, kwargs: Any) -> tuple[Any, Any]:

@@ -57,6 +57,7 @@ def dump(
     convert: bool = False,
     typed: bool = False,
     keys: bool = False,
+    members: bool = False,
 ) -> str:
     """Serialize a value as compact ASCII JSON, preserving the order of keys.
 
@@ -67,6 +68,7 @@ def dump(
     - `convert` also accepts the classes that _get_json_type() maps to a JSON type.
     - `keys` also accepts the dict keys that stringify_keys() converts.
     - `typed` also accepts the values of typed JSON, such as UUIDs.
+    - `members` also accepts members of str and int enums, and stores their values.
 
     Raises TypeError for an unsupported type. Raises ValueError for a value that some
     database or worker would reject: NaN, infinities, NUL, lone surrogates, integers
@@ -76,7 +78,7 @@ def dump(
     text = try_dump_flat(value)
     if text is None:
         _validate_json_value(
-            value, label, max_bytes, names, integers, convert, typed, keys
+            value, label, max_bytes, names, integers, convert, typed, keys, members
         )
         try:
             text = _encode(value, keys)
@@ -204,6 +206,7 @@ def _validate_json_value(
     convert: bool,
     typed: bool,
     keys: bool,
+    members: bool,
 ) -> None:
     """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
     # Use a loop rather than recursion, so that very deep nesting gets a clear error
@@ -214,7 +217,9 @@ def _validate_json_value(
     stack: list[_ValueToValidate] = [(root, None, None)]
     while stack:
         value, parent, key = stack.pop()
-        value_type = _get_json_type(type(value)) if convert else type(value)
+        value_type = type(value)
+        if convert or (members and is_str_or_int_enum(value_type)):
+            value_type = _get_json_type(value_type)
         try:
             if value_type is list or value_type is dict:
                 path_node = _JsonPath(
@@ -253,9 +258,14 @@ def _get_json_type(value_type: type) -> type:
         return list
     if value_type is OrderedDict or value_type is defaultdict or value_type is Counter:
         return dict
-    if Enum in value_type.__mro__ and issubclass(value_type, (str, int)):
+    if is_str_or_int_enum(value_type):
         return str if issubclass(value_type, str) else int
     return value_type
+
+
+def is_str_or_int_enum(cls: type) -> bool:
+    """Return whether the class is an enum such as TextChoices, whose members JSON can hold."""
+    return Enum in cls.__mro__ and issubclass(cls, (str, int))
 
 
 def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:

@@ -203,7 +203,7 @@ def test_schedule_takes_the_tuples_and_enums_that_its_task_names(echo):
         Schedule.objects.put("s", task, rule)
         [(job, _)] = Schedule.objects.all().run_now()
         assert (job.dedup_id, repr(wait_for_result(job))) == ("RED", repr(PAINTED))
-    rule = every(hours=1, args=[Color.RED])
+    rule = every(hours=1, args=[Size.SMALL])
     with pytest.raises(TypeError, match="annotation"):
         Schedule.objects.put("other", echo, rule)
     with (
@@ -211,6 +211,26 @@ def test_schedule_takes_the_tuples_and_enums_that_its_task_names(echo):
         temporary_task(lambda value: None, name="tests.bad", schedule=rule),
     ):
         pass
+
+
+def test_member_for_a_str_parameter_is_stored_as_its_value():
+    def function(color: str):
+        assert type(color) is str
+
+    rule = every(hours=1, args=[Color.RED])
+    with temporary_task(function, name="tests.str", schedule=rule) as task:
+        task.dispatch(Color.RED)
+        Job.objects.dispatch_many([task.spec(Color.RED), task.spec(Color.RED)])
+        job = task.dispatch("blue").job
+        Job.objects.filter(pk=job.pk).change(args=[Color.RED])
+        Schedule.objects.put("s", task, rule)
+        Schedule.objects.all().run_now()
+        [declared] = task.options.schedule
+        stored = [declared.columns(task.name)["args"], Schedule.objects.get().args]
+        stored += Job.objects.values_list("args", flat=True)
+        assert repr(stored) == repr([["red"]] * 7)
+        assert_dispatched(task, args=[Color.RED], times=5)
+        run_jobs()
 
 
 def test_assert_dispatched_compares_real_values(echo):

@@ -7,6 +7,7 @@ from collections import namedtuple
 from collections.abc import Mapping, Sequence
 from datetime import date
 from decimal import Decimal
+from inspect import Parameter
 from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
 from unittest.mock import patch
 
@@ -149,12 +150,12 @@ def test_member_and_its_value_are_told_apart():
 @pytest.mark.parametrize(
     "annotation, value, name",
     [
-        (Any, Color.RED, "Color"),
-        (str, Color.RED, "Color"),
+        (Any, Size.SMALL, "Size"),
+        (int, Size.SMALL, "Size"),
         (enum.Enum, Size.SMALL, "Size"),
         (Color, enum.Enum("Color", {"RED": "red"}).RED, "Color"),
-        (list[Color], Color.RED, "Color"),
-        (tuple[int, Color], (Color.RED, 1), "Color"),
+        (list[Size], Size.SMALL, "Size"),
+        (tuple[int, Size], (Size.SMALL, 1), "Size"),
         (Sequence[int], (1,), "tuple"),
         (tuple, Pair(1, 2), "Pair"),
         (Pair, (1, 2), "tuple"),
@@ -168,6 +169,32 @@ def test_argument_that_is_not_named_is_rejected(annotation, value, name):
     )
     with pytest.raises(TypeError, match=message):
         receive(task_with(annotation), value)
+
+
+@pytest.mark.parametrize(
+    "annotation, value, expected",
+    [
+        (str, Color.RED, "red"),
+        (int | None, Level.HIGH, 2),
+        (Parameter.empty, Color.RED, "red"),
+        (list[str], [Color.RED], ["red"]),
+        (dict[str, Any], {"a": [Level.LOW, ID]}, {"a": [1, ID]}),
+        (tuple[str, Color], (Color.RED, Color.RED), ("red", Color.RED)),
+    ],
+    ids=str,
+)
+def test_member_of_a_str_or_int_enum_arrives_as_its_value(annotation, value, expected):
+    task = task_with(annotation)
+    assert repr(receive(task, value)) == repr(([expected], {}))
+    assert repr(receive(task, value=value)) == repr(([], {"value": expected}))
+
+
+@pytest.mark.parametrize("annotation", [Rank, enum.IntEnum])
+def test_member_is_rejected_where_another_enum_is_named(annotation):
+    with pytest.raises(
+        TypeError, match=r"'value' .* is written as Level\(...\), which is not"
+    ):
+        receive(task_with(annotation), Level.LOW)
 
 
 def test_circular_argument_is_rejected():
