@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -18,12 +17,16 @@ from django_leasequeue.tasks.values.redaction import get_arguments_by_name
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
+    # Takes jobs and the ids of some of them, and returns the ids that pass.
+    _Check = Callable[[QuerySet[Job], list[int]], list[int]]
+
 # The columns that are searched for the term as a substring, in addition to the arguments.
 SEARCHED_NAME_COLUMNS = ("task", "group", "dedup_id", "released_dedup_id")
 # Maximum number of jobs that one search query examines. That takes milliseconds with
 # short arguments, and a second or two if each job has tens of kilobytes.
 SEARCH_BATCH_SIZE = 2_000
 _ARGUMENT_SEARCH_PATTERN = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
+_NAME_AND_VALUE_PATTERN = re.compile(r"([^\s:=]+)=(.+)", re.DOTALL)
 
 
 class JobSearch:
@@ -35,6 +38,9 @@ class JobSearch:
 
     Jobs whose current error passes `error_filter` match as well. They are searched for
     separately, through other indexes.
+
+    "order_id=42", as the admin lists an argument, is both a text and "args.order_id:42".
+    `parts` holds the searches to run, and a job that any of them finds is a match.
     """
 
     def __init__(self, text: str, *, in_arguments: bool) -> None:
@@ -49,9 +55,9 @@ class JobSearch:
         self._term_json_values = {_to_json(self.term)}
         substrings = {self.term, _to_json(self.term)[1:-1]}
         with contextlib.suppress(ValueError, RecursionError):
-            as_json = _to_json(json.loads(self.term))
-            self._term_json_values.add(as_json)
-            substrings.add(as_json)
+            value = typed_json.loads(self.term)
+            self._term_json_values.add(_to_json(typed_json.strip_types(value)))
+            substrings.add(_to_json(value))
         # Don't search the arguments of tasks that redact them. Skip tasks that this
         # process doesn't know as well, since they might redact theirs.
         hidden_tasks = (
@@ -70,6 +76,10 @@ class JobSearch:
         # No column can contain NUL, and PostgreSQL rejects it in a query.
         if "\0" in text:
             self.condition = Q(pk__in=[])
+        self.parts = [self]
+        if in_arguments and (pair := _NAME_AND_VALUE_PATTERN.fullmatch(text.strip())):
+            by_argument = JobSearch(f"args.{pair[1]}:{pair[2]}", in_arguments=True)
+            self.parts = [by_argument, self]
 
     def filter_matches(self, rows: QuerySet[Job], ids: list[int]) -> list[int]:
         """Return the ids of the candidate jobs that really match, keeping their order.
@@ -118,23 +128,24 @@ def find_newest_matches(
     checks = [error_filter.filter_ids] if error_filter else []
     if search is None:
         return _find_newest(rows, count, checks)
-    candidates = rows.filter(search.condition)
-    ids = _find_newest(candidates, count, [search.filter_matches, *checks])
+    passes: list[tuple[Q, _Check]] = [
+        (part.condition, part.filter_matches) for part in search.parts
+    ]
     if search.error_filter:
+        passes.append((MAY_HAVE_ERROR, search.error_filter.filter_ids))
+    ids: list[int] = []
+    for condition, check in passes:
         # Older jobs can't be among the newest any more.
         newer = rows.filter(pk__gt=ids[-1]) if len(ids) == count else rows
-        ids += _find_newest(
-            newer.filter(MAY_HAVE_ERROR),
-            count,
-            [search.error_filter.filter_ids, *checks],
-        )
-    return sorted(set(ids), reverse=True)[:count]
+        ids += _find_newest(newer.filter(condition), count, [check, *checks])
+        ids = sorted(set(ids), reverse=True)[:count]
+    return ids
 
 
 def _find_newest(
     rows: QuerySet[Job],
     count: int,
-    checks: Sequence[Callable[[QuerySet[Job], list[int]], list[int]]],
+    checks: Sequence[_Check],
 ) -> list[int]:
     """Return the newest `count` ids of `rows` that each of the checks lets through."""
     remaining = candidates = rows.order_by("-pk").values_list("pk", flat=True)
@@ -152,7 +163,7 @@ def _find_newest(
 
 
 def _to_json(value: object) -> str:
-    return json.dumps(value, separators=(",", ":"))
+    return typed_json.dumps(value, separators=(",", ":"))
 
 
 def _contains_any_condition(columns: Iterable[str], terms: set[str]) -> Q:

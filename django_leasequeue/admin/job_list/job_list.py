@@ -209,15 +209,18 @@ class JobChangeList(OnlyListedFieldsChangeList):
             return ids
         self.search_skipped_job_arguments = not can_view_data
         search = JobSearch(search_term, in_arguments=can_view_data)
-        scope = job_search.search_substring(rows, search, scope)
+        found = [
+            job_search.search_substring(rows, part, scope) for part in search.parts
+        ]
         if search.error_filter:
             with_errors = job_range.build_search_scope(
                 jobs, index_filters._replace(has_error=True), self.id_range, False
             )
-            found = job_search.search_errors(rows, search.error_filter, with_errors)
-            matches = scope.matched_ids | found.matched_ids
-            scope = job_search.combine_searches(matches, scope, found)
-        return self._read_ids(rows, scope)
+            found.append(
+                job_search.search_errors(rows, search.error_filter, with_errors)
+            )
+        matches = [pk for result in found for pk in result.matched_ids]
+        return self._read_ids(rows, job_search.combine_searches(matches, *found))
 
     def _read_ids(self, rows: QuerySet[Job], scope: SearchScope) -> list[int]:
         """Return the ids of the matching jobs in `scope`, and remember how far it reached."""

@@ -111,7 +111,7 @@ def add_list_arguments(parser: ArgumentParser) -> None:
         type=validate_utf8_argument,
         metavar="TEXT",
         help="Only jobs with this text in their task, group, dedup id, error or arguments, or "
-        "with a given argument, as in args.customer_id:42. Arguments are not searched if the "
+        "with a given argument, as in customer_id=42. Arguments are not searched if the "
         "task is unknown or redacts any.",
     )
     add_filter_arguments(parser, limit=50)

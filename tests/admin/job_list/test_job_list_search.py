@@ -1,6 +1,7 @@
 """Tests for searching the job list, including who may search arguments."""
 
 from contextlib import contextmanager
+from decimal import Decimal
 
 import pytest
 from django.contrib.auth.models import Permission
@@ -8,6 +9,7 @@ from django.db import connection
 
 from django_leasequeue.admin import base
 from django_leasequeue.admin.job_list import job_search
+from django_leasequeue.admin.job_list.short_arguments import load_short_arguments
 from django_leasequeue.jobs import search
 from django_leasequeue.models import Job
 from tests.admin.action_requests import hidden_fields, request_action
@@ -20,7 +22,9 @@ from tests.admin.pages import (
 )
 from tests.support import documents
 from tests.support.factories import JobFactory
+from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
+from tests.support.typed_values import ID, Color
 
 
 @contextmanager
@@ -89,8 +93,34 @@ def test_search_by_argument(admin_client):
         "args.b.id:Zoë": [by_position],
         "args.b:8": [by_name],
         "args.a.b:42": [],
+        "a=42": [by_name, by_position],
+        "b.id=Zoë": [by_position],
     }.items():
         assert list(search_results(admin_client, term)) == jobs, term
+
+
+def test_argument_is_found_as_the_list_shows_it(admin_client):
+    def function(value: Color | tuple): ...
+
+    values = [2, 20, 1.5, None, True, 'Zoë "=%', "", ["x", 3], {"id": Decimal("1.10")}]
+    values += [ID, Color.RED, (4, 5)]
+    with temporary_task(function, name="tests.shown") as task:
+        for value in values:
+            jobs = [task.dispatch(value).job, task.dispatch(value=value).job]
+            ids = [job.pk for job in jobs]
+            [shown] = {*load_short_arguments(ids, "default").values()}
+            assert list(search_results(admin_client, shown)) == jobs[::-1], shown
+
+
+def test_name_and_value_are_also_searched_as_text(admin_client):
+    jobs = [
+        JobFactory(args=[42]),
+        JobFactory(args=["/orders?a=42"]),
+        JobFactory(dedup_id="sync:a=421"),
+        JobFactory(failed=True, errors=[{"exception_class": "E", "message": "A=42"}]),
+    ]
+    JobFactory(args=[420, 42])
+    assert list(search_results(admin_client, "a=42")) == jobs[::-1]
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
@@ -102,10 +132,11 @@ def test_documented_trigram_index_finds_jobs_of_any_age(admin_client, monkeypatc
             pytest.skip("this server was built without pg_trgm")
         cursor.execute(sql.replace("CONCURRENTLY", ""))
     limit_search_to_one_batch(monkeypatch)
-    far = JobFactory(args=["needle"])
+    far = JobFactory(args=["needle"], group="shard=1")
     JobFactory.create_batch(3)
     assert list(search_results(admin_client, "args.a:needle")) == [far]
-    assert list(search_results(admin_client, "needle")) == [far]
+    for term in ("needle", "a=needle", "shard=1"):
+        assert list(search_results(admin_client, term)) == [far]
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT pg_stat_get_xact_numscans('leasequeue_search'::regclass)"
@@ -119,14 +150,17 @@ def test_hidden_arguments_are_not_searchable(admin_client, client, django_user_m
 
     job = JobFactory(args=["s3cret", 1])
     JobFactory(task="gone.with.its.code", args=["s3cret"])
-    assert list(search_results(admin_client, "s3cret")) == [job]
-    with redact_argument(add.options):
-        assert list(search_results(admin_client, "s3cret")) == []
+    JobFactory(task="gone.with.its.code", kwargs={"a": "s3cret"})
+    for term in ("s3cret", "a=s3cret"):
+        assert list(search_results(admin_client, term)) == [job]
+        with redact_argument(add.options):
+            assert list(search_results(admin_client, term)) == []
     viewer = django_user_model.objects.create_user("ann", is_staff=True)
     viewer.user_permissions.add(Permission.objects.get(codename="view_job"))
     client.force_login(viewer)
     assert list(search_results(client, "s3cret")) == []
     assert list(search_results(client, "args.a:s3cret")) == []
+    assert list(search_results(client, "a=s3cret")) == []
     JobFactory(failed=True)
     assert ">ValueError<" in page(client, JOBS)
     for name in ("args", "result", "errors", "next_args", "progress"):

@@ -77,6 +77,7 @@ def test_list_by_search_state_and_time(jobs, monkeypatch):
     for option, expected in {
         "--search=42": [waiting, new, old],
         "--search=args.a:42": [waiting, old],
+        "--search=a=42": [waiting, old],
         "--state=scheduled": [waiting],
         "--since=1d": [waiting, new],
         "--until=1d": [old],
@@ -87,6 +88,21 @@ def test_list_by_search_state_and_time(jobs, monkeypatch):
     assert jobs("list", "--until=midnight", "--json").json[-1]["id"] == old.pk
     assert "is not a valid time" in jobs("list", "--since=soon").err
     assert jobs("retry", "--since=1d", "--yes", "--json").json["retried"] == [new.pk]
+
+
+def test_search_for_name_and_value_lists_the_newest_matches_of_any_kind(jobs):
+    error = {"exception_class": "shop.Declined", "message": "for a=42"}
+    matches = []
+    for _ in range(2):
+        matches += [
+            JobFactory(args=[42]).pk,
+            JobFactory(group="a=420").pk,
+            JobFactory(failed=True, claims=1, errors=[error]).pk,
+        ]
+        JobFactory(args=[420, 42])
+    for limit in range(1, 8):
+        found = jobs("list", "--search", "a=42", "--limit", limit, "--json").json
+        assert [job["id"] for job in found] == matches[::-1][:limit]
 
 
 def test_list_does_not_wrap_names_on_narrow_terminal(jobs, monkeypatch):
