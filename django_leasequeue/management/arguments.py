@@ -1,13 +1,13 @@
 """The base class, argparse actions and argparse types shared by the management commands."""
 
 import sys
-from argparse import Action, ArgumentParser, ArgumentTypeError, Namespace
+from argparse import SUPPRESS, Action, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections, router
 
 from django_leasequeue.db import routing
@@ -48,6 +48,28 @@ class StrictOptionsCommand(BaseCommand):
                         raise CommandError(str(error), returncode=2) from None
                     options[name] = bool(value)
         return super().execute(*args, **options)
+
+
+class SubcommandParser(CommandParser):
+    """The parser of a subcommand, which also accepts Django's options, such as --settings."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        # Parse Django's options separately, so that --t still abbreviates --task. They have
+        # no defaults here, which would replace the values given before the subcommand.
+        common = CommandParser(
+            prog=self.prog,
+            add_help=False,
+            allow_abbrev=False,
+            argument_default=SUPPRESS,
+            called_from_command_line=self.called_from_command_line,
+        )
+        common.add_argument("-v", "--verbosity", type=int, choices=range(4))
+        for flag in ("--settings", "--pythonpath"):
+            common.add_argument(flag)
+        for flag in ("--traceback", "--no-color", "--force-color"):
+            common.add_argument(flag, action="store_true")
+        namespace, remaining = common.parse_known_args(args, namespace)
+        return super().parse_known_args(remaining, namespace)
 
 
 def warn_about_repeated_options(parser: ArgumentParser) -> None:

@@ -22,6 +22,7 @@ from django_leasequeue.management.actions.job_actions import (
 )
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
+    SubcommandParser,
     get_database_alias,
     warn_about_repeated_options,
 )
@@ -124,7 +125,9 @@ class Command(StrictOptionsCommand):
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        subparsers = parser.add_subparsers(dest="verb", metavar="VERB")
+        subparsers = parser.add_subparsers(
+            dest="verb", metavar="VERB", parser_class=SubcommandParser
+        )
         for name, subcommand in SUBCOMMANDS.items():
             subparser = subparsers.add_parser(
                 name, help=subcommand.help, description=subcommand.help

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from django.conf import settings
-from django.core.management import CommandError, call_command
+from django.core.management import BaseCommand, CommandError, call_command
 from django.db import OperationalError
 from django.db.models import TextField, Value
 from django.utils import translation
@@ -15,7 +15,7 @@ from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import search
 from django_leasequeue.jobs.rows import batching
-from django_leasequeue.management.commands.jobs import SUBCOMMANDS
+from django_leasequeue.management.commands.jobs import SUBCOMMANDS, Command
 from django_leasequeue.management.reports import job_reports, stats_report
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
@@ -103,6 +103,58 @@ def test_search_for_name_and_value_lists_the_newest_matches_of_any_kind(jobs):
     for limit in range(1, 8):
         found = jobs("list", "--search", "a=42", "--limit", limit, "--json").json
         assert [job["id"] for job in found] == matches[::-1][:limit]
+
+
+def parse_options(*arguments):
+    options = vars(Command().create_parser("", "jobs").parse_args(arguments))
+    return options | {"parser": None}
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--settings shop.settings",
+        "--pythonpath=/srv",
+        "--traceback",
+        "--verbosity 2",
+        "-v0",
+        "--no-color",
+        "--force-color",
+    ],
+)
+def test_djangos_options_go_before_or_after_the_subcommand(option):
+    words = option.split()
+    before = parse_options(*words, "retry", "1", "2")
+    assert before != parse_options("retry", "1", "2")
+    assert parse_options("retry", *words, "1", "2") == before
+    assert parse_options("retry", "1", "2", *words) == before
+
+
+def test_every_option_of_django_is_known_after_the_subcommand():
+    base = BaseCommand()
+    base.requires_system_checks = []
+    defaults = vars(base.create_parser("", "").parse_args([]))
+    for name, default in defaults.items():
+        flag = f"--{name.replace('_', '-')}"
+        assert parse_options("list", flag if default is False else f"{flag}=2")[name]
+
+
+def test_djangos_options_leave_those_of_the_subcommand_alone():
+    options = parse_options("-v2", "list", "--t", "add", "--se=-v0", "--traceback")
+    assert [options[name] for name in ("verbosity", "task", "search")] == [
+        2,
+        "add",
+        "-v0",
+    ]
+    assert parse_options("group", "--", "-v0")["verbosity"] == 1
+    with pytest.raises(CommandError, match="invalid choice"):
+        parse_options("list", "-v4")
+
+
+def test_verbosity_after_the_subcommand_and_as_a_keyword(jobs):
+    assert jobs("cancel", JobFactory().pk, "--yes").out
+    assert not jobs("cancel", JobFactory().pk, "--yes", "-v0").out
+    assert not jobs("cancel", JobFactory().pk, "--yes", verbosity=0).out
 
 
 def test_list_does_not_wrap_names_on_narrow_terminal(jobs, monkeypatch):
