@@ -332,7 +332,7 @@ def test_duration_in_json_has_several_notations(text):
     assert parse_json(f'timedelta("{text}")').total_seconds() == 5400
 
 
-ZONES = st.none() | st.timezones()
+ZONES = st.none() | st.sampled_from(sorted(typed_json.get_zone_names())).map(ZoneInfo)
 
 
 @seeded
