@@ -43,6 +43,10 @@ class Choice(NamedTuple):
     literal: tuple[Any, ...] = ()
 
 
+class _Unresolved(Enum):
+    """Stands for a name that can't be evaluated, and that may be an enum's."""
+
+
 _ANYTHING = Choice(object)
 # Takes a value whose items are already converted, and the classes that its annotation names.
 _Converter = Callable[[Any, list[type]], Any]
@@ -100,7 +104,8 @@ class TaskAnnotations:
         annotation = self._evaluated_signature.parameters[name].annotation
         if annotation is inspect.Parameter.empty:
             return [_ANYTHING]
-        return list(_iter_choices(annotation, self._namespace))
+        choices = _iter_choices(annotation, self._namespace)
+        return [choice for choice in choices if choice.cls is not _Unresolved]
 
     def _convert_arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], converter: _Converter
@@ -338,6 +343,8 @@ def _iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[Choice
         # The value of a `type` statement is evaluated on access, which can fail.
         with suppress(Exception):
             yield from _iter_choices(alias.__value__, _get_namespace(alias))
+    elif annotation is _Unresolved:
+        yield from (_ANYTHING, Choice(_Unresolved))
     elif annotation is None:
         yield Choice(NoneType)
     elif isinstance(cls := origin or annotation, type) and cls is not Any:
@@ -392,7 +399,7 @@ def _get_field_annotations(cls: type) -> dict[str, Any]:
 
 
 def _evaluate(text: str, namespace: dict[str, Any]) -> Any:
-    """Evaluate an annotation from the task's source code. An invalid one counts as Any.
+    """Evaluate an annotation from the task's source code. An invalid one is _Unresolved.
 
     Unlike typing.get_type_hints(), this tolerates names that are imported only under
     TYPE_CHECKING, so that the rest of the annotation still applies.
@@ -403,10 +410,10 @@ def _evaluate(text: str, namespace: dict[str, Any]) -> Any:
             return eval(text, namespace, missing)
         except NameError as error:
             if error.name is None or error.name in missing:
-                return Any
-            missing[error.name] = Any
+                return _Unresolved
+            missing[error.name] = _Unresolved
         except Exception:
-            return Any
+            return _Unresolved
 
 
 def _get_namespace(owner: Any) -> dict[str, Any]:

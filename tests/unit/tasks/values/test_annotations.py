@@ -189,8 +189,10 @@ def test_member_of_a_str_or_int_enum_arrives_as_its_value(annotation, value, exp
     assert repr(receive(task, value=value)) == repr(([], {"value": expected}))
 
 
-@pytest.mark.parametrize("annotation", [Rank, enum.IntEnum])
-def test_member_is_rejected_where_another_enum_is_named(annotation):
+@pytest.mark.parametrize(
+    "annotation", [Rank, enum.IntEnum, "Missing", "Missing | None", "Missing.Level"]
+)
+def test_member_is_rejected_where_another_enum_may_be_named(annotation):
     with pytest.raises(
         TypeError, match=r"'value' .* is written as Level\(...\), which is not"
     ):
