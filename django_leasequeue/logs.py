@@ -1,4 +1,4 @@
-"""Track the job that the current code belongs to, and add it to log records.
+"""Track the job that the current code belongs to, and connect log records with it.
 
 LOGGING imports this module before the apps are loaded, so it must not import models.
 """
@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import logging
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 
-__all__ = ["JobFilter"]
+__all__ = ["JobFilter", "JobLogHandler"]
 
 #: The job whose task, middleware, signal receiver or callback is running.
 current_job: ContextVar[ClaimedJob | None] = ContextVar("leasequeue_job", default=None)
@@ -38,3 +38,29 @@ class JobFilter(logging.Filter):
         else:
             attributes.setdefault("task", self.default)
         return True
+
+
+class JobLogHandler(logging.Handler):
+    """A logging handler that keeps the running job's records, for the LOG_RECORDS setting.
+
+    Once a process has created one, jobs store only the records that reach such a handler,
+    so levels and filters apply. Outside a job, it does nothing.
+    """
+
+    # This is never reset. If a library removes the handler, jobs must not go back to
+    # storing unfiltered records.
+    is_in_use: ClassVar[bool] = False
+
+    def __init__(self, level: int | str = logging.NOTSET) -> None:
+        super().__init__(level)
+        JobLogHandler.is_in_use = True
+
+    def emit(self, record: logging.LogRecord) -> None:
+        capture_record(record)
+
+
+def capture_record(record: logging.LogRecord) -> None:
+    """Add a record to the log of the running job, if that job keeps one."""
+    job = current_job.get()
+    if job is not None and (buffer := job.log_buffer) is not None:
+        buffer.add(record, job.estimate_database_time())

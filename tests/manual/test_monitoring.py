@@ -1,13 +1,18 @@
 """Run the commands of docs/monitoring.md. test_operations_docs.py runs its settings."""
 
+import logging
+import logging.config
 import re
+from unittest import mock
 
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.logs import JobLogHandler
 from django_leasequeue.monitoring.health import Problem
 from tests.manual.pages import run_command
 from tests.support import documents
 from tests.support.factories import JobFactory, make_worker
 from tests.support.processes import ROOT
+from tests.support.task_runs import run
 
 
 def test_health_check(manual):
@@ -43,3 +48,22 @@ def test_documented_problems_and_warnings_are_complete():
     rows = documents.table("problem", text) + documents.table("warning", text)
     kinds = set(re.findall(r' "(\w+)"', Problem.__doc__))
     assert {row[0].strip("`") for row in rows} == kinds
+
+
+def test_filter_masks_the_stored_records(manual, settings, monkeypatch):
+    def charge():
+        logging.getLogger("payments").info("Declined: %s", "4242" * 4)
+        raise ValueError
+
+    manual("monitoring.md").run("Filter the stored records")
+    monkeypatch.setattr(JobLogHandler, "is_in_use", False)
+    monkeypatch.setattr(logging.root, "handlers", [])
+    level = logging.root.level
+    try:
+        # dictConfig() would close the handlers of the other tests.
+        with mock.patch("logging.config._clearExistingHandlers"):
+            logging.config.dictConfig(settings.LOGGING)
+        [record] = run(charge).error["log"]
+    finally:
+        logging.root.setLevel(level)
+    assert record["message"] == "Declined: (card)"

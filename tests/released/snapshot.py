@@ -41,7 +41,7 @@ MODULES = {
     "django_leasequeue.history": ["Event", "Kind"],
     "django_leasequeue.hooks": ["EndedRun"],
     "django_leasequeue.jobs.resume": ["ResumeResult"],
-    "django_leasequeue.logs": ["JobFilter"],
+    "django_leasequeue.logs": ["JobFilter", "JobLogHandler"],
     "django_leasequeue.managers": ["Dispatch", "JobQuerySet"],
     "django_leasequeue.middleware": None,
     "django_leasequeue.models": None,

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import sys
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from textwrap import indent
@@ -16,6 +16,7 @@ from typing import Any
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows.events import LOOP_RELEASE_REASONS
 from django_leasequeue.jobs.why.causes import truncate_to_first_line
+from django_leasequeue.logs import JobLogHandler
 from django_leasequeue.outcomes import (
     OUTCOME_NAMES,
     Cancelled,
@@ -207,7 +208,8 @@ def configure_logging(verbosity: int) -> Callable[[], None]:
         django_logger.addFilter(escape_log_record)
         undo.callback(django_logger.removeFilter, escape_log_record)
     package = logging.getLogger("django_leasequeue")
-    if package.hasHandlers():
+    # JobLogHandler writes nothing that an operator could follow.
+    if not all(isinstance(one, JobLogHandler) for one in _iter_handlers(package)):
         return undo.close
     handler = logging.StreamHandler()
     handler.name = "leasequeue_fallback"  # The Celery bridge may replace this handler.
@@ -222,15 +224,17 @@ def configure_logging(verbosity: int) -> Callable[[], None]:
 
 def logs_to_terminal(level: int) -> bool:
     """Return whether log records of this level are written to a terminal."""
-    if not logger.isEnabledFor(level):
-        return False
-    source: logging.Logger | None = logger.logger
-    while source is not None:
-        for handler in source.handlers:
-            if handler.level <= level and is_terminal(getattr(handler, "stream", None)):
-                return True
-        source = source.parent if source.propagate else None
-    return False
+    return logger.isEnabledFor(level) and any(
+        handler.level <= level and is_terminal(getattr(handler, "stream", None))
+        for handler in _iter_handlers(logger.logger)
+    )
+
+
+def _iter_handlers(source: logging.Logger) -> Iterator[logging.Handler]:
+    """Yield the handlers that a logger's records are passed to."""
+    yield from source.handlers
+    if source.propagate and source.parent is not None:
+        yield from _iter_handlers(source.parent)
 
 
 def is_terminal(stream: Any) -> bool:

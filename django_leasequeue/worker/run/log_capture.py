@@ -1,8 +1,8 @@
 """Keep the latest log records of each run, for the LOG_RECORDS setting.
 
-Records are captured by a log record factory. A handler on the root logger would miss
-the loggers that don't propagate, and would disable `logging.lastResort` and
-`logging.basicConfig()`.
+Unless the project uses JobLogHandler, records are captured by a log record factory. A
+handler on the root logger would miss the loggers that don't propagate, and would disable
+`logging.lastResort` and `logging.basicConfig()`.
 """
 
 import json
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
-from django_leasequeue.logs import current_job
+from django_leasequeue.logs import JobLogHandler, capture_record, current_job
 from django_leasequeue.tasks.tracebacks import (
     format_traceback,
     get_class_path,
@@ -58,6 +58,10 @@ class LogBuffer:
 
     def add(self, record: logging.LogRecord, at: datetime) -> None:
         """Add a record, dropping the oldest one if the buffer is full."""
+        # logging.makeLogRecord() creates a record without a name, and fills it in later.
+        name: object = record.name
+        if not isinstance(name, str) or name in _IGNORED_LOGGER_NAMES:
+            return
         # Format now, since the arguments may change later or hold a lot of memory. Redact
         # before truncating, which could cut a secret in two.
         message = _format_message(record, self._redact)
@@ -100,8 +104,11 @@ def _format_message(record: logging.LogRecord, redact: Callable[[str], str]) -> 
     except Exception as error:
         name = get_class_path(type(error))
         parts = [f"{redact(safe_str(record.msg))} (formatting it raised {name})"]
-    match record.exc_info:
-        case (_, BaseException() as exception, _):
+    match record.exc_text, record.exc_info:
+        # As in logging.Formatter, the text takes precedence, since a filter may mask it.
+        case str(text), _ if text:
+            parts.append(redact(text))
+        case _, (_, BaseException() as exception, _):
             parts.append(format_traceback(exception, redact).rstrip())
     if isinstance(record.stack_info, str):
         parts.append(record.stack_info)
@@ -131,7 +138,8 @@ class LoggingForJob:
 
     def __enter__(self) -> None:
         if self._capture and (max_records := conf.log_records):
-            _install_record_factory()
+            if not JobLogHandler.is_in_use:
+                _install_record_factory()
             self._job.log_buffer = LogBuffer(max_records, get_redactor(self._job))
         self._previous_job = current_job.get()
         current_job.set(self._job)
@@ -151,17 +159,9 @@ class _CapturingRecordFactory:
 
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create_record(*args, **kwargs)
-        # logging.makeLogRecord() creates a record without a name, and fills it in later.
-        name: object = record.name
-        job = current_job.get()
-        if (
-            job is not None
-            and (buffer := job.log_buffer) is not None
-            and (self is _active_factory or self is logging.getLogRecordFactory())
-            and isinstance(name, str)
-            and name not in _IGNORED_LOGGER_NAMES
-        ):
-            buffer.add(record, job.estimate_database_time())
+        is_outermost = self is _active_factory or self is logging.getLogRecordFactory()
+        if is_outermost and not JobLogHandler.is_in_use:
+            capture_record(record)
         return record
 
 

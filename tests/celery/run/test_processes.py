@@ -15,6 +15,7 @@ from django.db import OperationalError, connection
 from django.utils import timezone
 
 from django_leasequeue.contrib.celery.run import worker_signals
+from django_leasequeue.logs import JobLogHandler
 from django_leasequeue.worker.reporting import log
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
@@ -86,7 +87,14 @@ def test_own_handler_of_the_worker_is_not_repeated(celery_worker):
     assert (worker.wait(), worker.output.count(" succeeded after ")) == (0, 2)
 
 
-@pytest.mark.parametrize("config", [CONSOLE, {**CONSOLE, "root": LOGGER}])
+ONLY_JOB_LOG = {
+    "version": 1,
+    "handlers": {"job": {"()": JobLogHandler}},
+    "root": {"handlers": ["job"]},
+}
+
+
+@pytest.mark.parametrize("config", [CONSOLE, {**CONSOLE, "root": LOGGER}, ONLY_JOB_LOG])
 def test_setup_logging_keeps_the_log_of_the_worker(
     receive, monkeypatch, capsys, request, config
 ):
@@ -98,6 +106,7 @@ def test_setup_logging_keeps_the_log_of_the_worker(
         monkeypatch.setattr(logger, "handlers", [])
         request.addfinalizer(lambda one=logger, level=logger.level: one.setLevel(level))
     monkeypatch.setattr(Logging, "_setup", False)
+    monkeypatch.setattr(JobLogHandler, "is_in_use", False)
     # dictConfig() would close pytest's handlers.
     monkeypatch.setattr(logging.config, "_clearExistingHandlers", lambda: None)
     request.addfinalizer(log.configure_logging(1))
@@ -114,6 +123,8 @@ def test_setup_logging_keeps_the_log_of_the_worker(
 
     assert (levels, suppressed) == ([logging.INFO], [])
     assert capsys.readouterr().err.count("Still here.") == 1
+    # Celery's warnings get a handler unless the root logger prints them.
+    assert bool(logging.getLogger("celery").handlers) == (config.get("root") != LOGGER)
 
 
 def test_next_child_waits_for_the_last_task(celery_worker, announcement):

@@ -17,6 +17,7 @@ from django.utils import timezone, translation
 
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.extensions import add_runjobs_wrapper, get_setting
+from django_leasequeue.logs import JobLogHandler
 from django_leasequeue.models import Job
 from django_leasequeue.signals import worker_started, worker_stopped
 
@@ -122,7 +123,7 @@ def _set_up_logging() -> None:
     # Celery's NullHandler keeps Python from falling back to stderr.
     logger = logging.getLogger("celery")
     handlers = [*logger.handlers, *(logging.root.handlers if logger.propagate else ())]
-    if all(isinstance(handler, logging.NullHandler) for handler in handlers):
+    if all(isinstance(one, logging.NullHandler | JobLogHandler) for one in handlers):
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter(_LOG_FORMAT))
         handler.addFilter(_omit_celery_outcomes)
@@ -138,7 +139,7 @@ def _show_worker_log_once(package: logging.Logger) -> None:
             logging.getLogger(name).disabled = False
     own = [one for one in package.handlers if one.name != "leasequeue_fallback"]
     streams = [getattr(one, "stream", None) for one in own]
-    if logging.root.handlers:
+    if not all(isinstance(one, JobLogHandler) for one in logging.root.handlers):
         package.handlers = own
     for handler in logging.root.handlers:
         handler.addFilter(_omit_celery_outcomes)

@@ -5,12 +5,14 @@ import json
 import logging
 import threading
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
 
 from django_leasequeue import clock, run_job
 from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.logs import JobLogHandler
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.context import JobContext
@@ -337,6 +339,89 @@ def test_timeout_during_the_capture_is_raised_again(monkeypatch):
     finally:
         deadlines.close()
     assert caught
+
+
+# --- JobLogHandler
+
+
+def mask(record):
+    record.msg = record.msg.replace("4242", "(card)")
+    return record.msg != "dropped"
+
+
+@pytest.fixture
+def add_handler(monkeypatch):
+    """Return a function that gives the logger a JobLogHandler, and returns the handler."""
+    monkeypatch.setattr(JobLogHandler, "is_in_use", False)
+    monkeypatch.setattr(logger, "filters", [])
+
+    def add():
+        logger.addHandler(handler := JobLogHandler())
+        return handler
+
+    return add
+
+
+@pytest.mark.parametrize("owner", ["logger", "handler"])
+def test_handler_stores_records_after_the_filters(add_handler, owner):
+    factory, handler = logging.getLogRecordFactory(), add_handler()
+    {"logger": logger, "handler": handler}[owner].addFilter(mask)
+    assert messages(run(log_and_fail, "paid 4242", "dropped").error) == ["paid (card)"]
+    assert logging.getLogRecordFactory() is factory
+
+
+def test_handler_takes_over_from_the_factory_of_an_earlier_run(add_handler):
+    assert messages(run(log_and_fail, "4242").error) == ["4242"]
+    add_handler().addFilter(mask)
+    assert messages(run(log_and_fail, "4242").error) == ["(card)"]
+
+
+def test_nothing_is_stored_after_the_handler_is_removed(add_handler):
+    handler = add_handler()
+    logger.removeHandler(handler)
+    handler.close()
+    assert "log" not in run(log_and_fail, "4242").error
+
+
+def test_handler_stores_the_traceback_that_a_filter_has_masked(add_handler):
+    add_handler().addFilter(lambda record: not setattr(record, "exc_text", "masked"))
+    error = get_error(lambda: logger.info("Declined.", exc_info=OSError("4242")))
+    assert messages(error) == ["Declined.\nmasked"]
+
+
+def test_handler_does_nothing_outside_a_job_or_without_the_setting(
+    add_handler, settings, capsys
+):
+    add_handler()
+    logger.error("outside")
+    settings.LEASEQUEUE = {}
+    assert "log" not in run(log_and_fail, "one").error
+    assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    "test",
+    [
+        test_failed_attempt_has_the_last_records_of_enabled_levels,
+        test_concurrent_threads_keep_their_records_apart,
+        test_concurrent_coroutines_keep_their_records_apart,
+        test_redacted_values_are_removed_before_truncation,
+        partial(test_async_task_with_its_coroutines_and_threads, arun),
+    ],
+    ids=["levels", "threads", "coroutines", "redacted", "async"],
+)
+def test_handler_captures_like_the_factory(add_handler, test):
+    add_handler()
+    test()
+
+
+@pytest.mark.django_db
+def test_run_jobs_stores_the_records_of_the_handler(add_handler):
+    add_handler().addFilter(mask)
+    with registered_task(log_and_fail):
+        job = JobFactory(task=TASK_NAME, args=["4242"], max_attempts=1)
+        run_jobs(raises=False)
+    assert messages(Job.objects.get(pk=job.pk).errors[-1]) == ["(card)"]
 
 
 # --- Stored records

@@ -12,7 +12,7 @@ def test_configure_can_be_undone():
     """A test that calls runjobs leaves no handler behind for the others."""
     package = logging.getLogger("django_leasequeue")
     before = package.level, list(package.handlers)
-    with mock.patch.object(package, "hasHandlers", return_value=False):
+    with mock.patch.object(package, "propagate", False):
         undo = log.configure_logging(1)
     assert len(package.handlers) == len(before[1]) + 1
     assert package.level == logging.INFO
@@ -32,7 +32,7 @@ def test_control_characters_and_forged_lines_are_escaped(capsys):
     evil = "\x1b[2J\x1b]0;owned\x07\r\n2026-01-02 INFO Job 8 (pay) succeeded\u202e"
     records = []
     package = logging.getLogger("django_leasequeue")
-    with mock.patch.object(package, "hasHandlers", return_value=False):
+    with mock.patch.object(package, "propagate", False):
         undo = log.configure_logging(1)
     log.logger.logger.addFilter(note := lambda record: records.append(record) or True)
     try:
