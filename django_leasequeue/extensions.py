@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "NOT_DUE_PREFIX",
+    "add_hidden_keyword",
+    "add_meta_redactor",
     "add_polling_task",
     "add_relay_task",
     "add_resume_warning",
@@ -165,6 +167,16 @@ def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:
     if redaction := registry.get_redaction(registry.find(job.task), **values):
         values = redaction.redact_columns(values)
     return values["args"], values["kwargs"]
+
+
+def add_hidden_keyword(name: str) -> None:
+    """Hide this keyword argument in the jobs of all tasks that have no `redact` option."""
+    registry.hidden_keywords.add(name)
+
+
+def add_meta_redactor(key: str, redact: Callable[["Job"], Any]) -> None:
+    """Make the admin and `jobs show` display `redact(job)` in place of `job.meta[key]`."""
+    registry.meta_redactors[key] = redact
 
 
 def add_polling_task(name: str) -> None:

@@ -46,6 +46,7 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     """
     job.user_can_view_data = can_view_data
     if can_view_data:
+        job.meta = registry.get_redacted_meta(job)
         _redact(job, (*SENSITIVE_JOB_FIELDS, "progress"))
         return
     _set_attributes(

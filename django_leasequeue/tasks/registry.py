@@ -11,7 +11,7 @@ import pkgutil
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -27,12 +27,18 @@ from django_leasequeue.utils import user_code
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 from django_leasequeue.utils.user_code import convert_exit_to_import_error
 
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
 # Callbacks that are called with each discovered task module and may register more tasks from it.
 task_module_import_hooks: list[Callable[[ModuleType], None]] = []
 # The names of task modules that were imported during django.setup(), by a models module
 # or an AppConfig.ready(). Workers run django.setup() too, so they will find these tasks
 # even outside a `tasks` module.
 modules_imported_during_setup: set[str] = set()
+# See add_hidden_keyword() and add_meta_redactor() in extensions.py.
+hidden_keywords: set[str] = set()
+meta_redactors: dict[str, Callable[["Job"], Any]] = {}
 _tasks_by_name: dict[str, TaskOptions] = {}
 
 NO_TASKS_MESSAGE = (
@@ -297,7 +303,22 @@ def get_redaction(task: TaskOptions | None, args: Any, kwargs: Any) -> Redaction
     """
     if task is None:
         return REDACT_ALL
-    return task.redaction and task.redaction.for_arguments(args, kwargs)
+    if task.redaction is not None:
+        return task.redaction.for_arguments(args, kwargs)
+    # `kwargs` is text if its JSON is invalid, or if only its start was read.
+    if isinstance(kwargs, dict | str) and any(key in kwargs for key in hidden_keywords):
+        return Redaction(tuple(hidden_keywords), task.signature)
+    return None
+
+
+def get_redacted_meta(job: "Job") -> Any:
+    """Return a job's `meta` for display. Call this before its arguments are redacted."""
+    if not isinstance(job.meta, dict):
+        return job.meta
+    return {
+        key: meta_redactors[key](job) if key in meta_redactors else value
+        for key, value in job.meta.items()
+    }
 
 
 def get_registered_redaction(name: str) -> Redaction | None:

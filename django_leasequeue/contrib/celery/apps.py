@@ -35,7 +35,8 @@ class CeleryBridgeConfig(AppConfig):
         conf.add_settings()
 
     def ready(self) -> None:
-        """Register the system checks, the signal receivers and the warning for resumed chords."""
+        """Register the system checks, the signal receivers and the hooks for displaying jobs."""
+        from django_leasequeue.contrib.celery import redaction  # noqa: F401
         from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
         from django_leasequeue.contrib.celery.canvas import (
             converted,  # noqa: F401

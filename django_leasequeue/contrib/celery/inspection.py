@@ -27,6 +27,7 @@ from django_leasequeue.contrib.celery.messages import (
     TaskMessage,
     get_task_id,
 )
+from django_leasequeue.contrib.celery.redaction import has_hidden_arguments
 from django_leasequeue.contrib.celery.registration import TASK_MODULE
 from django_leasequeue.extensions import find_delayed_jobs, get_redacted_arguments
 from django_leasequeue.models import Job, Worker
@@ -87,7 +88,7 @@ def _describe(job: Job, node: Node, *, safe: bool = False) -> dict[str, Any]:
     # Without the arguments, no pickle is loaded.
     message = TaskMessage.from_job(get_app(), job.task, "", JobFields([], {}, job.meta))
     args, kwargs = get_redacted_arguments(job)
-    headers = message.headers if (args, kwargs) == (job.args, job.kwargs) else {}
+    headers = {} if has_hidden_arguments(job) else message.headers
     kwargs.pop(BODY_KEYWORD, None)
     return {
         "id": get_task_id(job.group),

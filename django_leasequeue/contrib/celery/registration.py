@@ -13,6 +13,7 @@ from django_leasequeue.contrib.celery.backend import JobBackend, uses_job_backen
 from django_leasequeue.contrib.celery.conf import get_app, get_time_limits, to_number
 from django_leasequeue.contrib.celery.manual import CelerySender
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD, load_stored_body
+from django_leasequeue.contrib.celery.redaction import redact_signatures
 from django_leasequeue.contrib.celery.run import running
 from django_leasequeue.extensions import register_task
 from django_leasequeue.worker.context import JobContext
@@ -58,11 +59,13 @@ def register(name: str, schedules: Sequence[Any] = ()) -> Task[..., Any]:
 
     options: dict[str, Any] = {"queue": app.conf.task_default_queue, "manual": False}
     if celery_task is not None:
-        # Celery's own tasks, such as celery.map, would call any other task.
-        options["manual"] = not name.startswith("celery.")
+        # Celery's own tasks, such as celery.map, call any other task, and hold its arguments.
+        is_builtin = name.startswith("celery.")
+        options["manual"] = not is_builtin
+        options["redact"] = redact_signatures if is_builtin else None
         options["sender"] = CelerySender(celery_task)
         options |= _convert_options(celery_task)
-        if get_own_options(celery_task).keys() & _ARGUMENT_OPTIONS:
+        if is_builtin or get_own_options(celery_task).keys() & _ARGUMENT_OPTIONS:
             vars(run_celery_task)["__signature__"] = _get_signature(celery_task)
     task = register_task(
         run_celery_task,

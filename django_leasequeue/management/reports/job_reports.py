@@ -344,6 +344,7 @@ def show_job(context: CommandContext) -> str | None:
         field.name: getattr(job, field.attname) for field in _get_ordered_fields()
     }
     columns["run_at"] = job.due_at
+    columns["meta"] = registry.get_redacted_meta(job)
     steps = _fetch_steps(job)
     columns["failed_steps"] = failed_steps = count_failed_steps(job) if steps else 0
     redaction = registry.get_redaction(registry.find(job.task), job.args, job.kwargs)

@@ -1,0 +1,142 @@
+"""No job displays the arguments of another task."""
+
+import json
+from io import StringIO
+
+import pytest
+from celery import chain, chord, group
+from django.core.management import call_command
+
+from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
+from django_leasequeue.contrib.celery.messages import BODY_KEYWORD
+from django_leasequeue.models import Job
+from tests.admin.pages import JOBS, get_job_page, page, search_results
+from tests.celery.helpers import get_job, run_all
+from tests.celery.shop.tasks import add, echo, fail
+
+pytestmark = pytest.mark.django_db
+SECRET = "k7Qx92mf"
+CANVASES = {
+    "chain": lambda send: chain(add.si(1, 2), send.si(SECRET)),
+    "link": lambda send: add.si(1, 2).set(link=send.si(token=SECRET)),
+    "link_error": lambda send: fail.si().on_error(send.si(SECRET)),
+    "chord": lambda send: chord([add.si(1, 2), add.si(3, 4)], send.si(SECRET)),
+    "group": lambda send: add.si(1, 2) | group(add.si(3, 4), send.si(SECRET)),
+    "nested": lambda send: (
+        add.si(1, 2)
+        | chord([add.si(1, 2) | send.si(SECRET), add.si(3, 4)], add.si(5, 6))
+    ),
+    "map": lambda send: send.map([SECRET]),
+    "starmap": lambda send: send.starmap([(SECRET,)]),
+    "chunks": lambda send: send.chunks([(SECRET,)], 1),
+}
+
+
+def call(*args):
+    output = StringIO()
+    call_command("jobs", *map(str, args), stdout=output)
+    return output.getvalue()
+
+
+def get_shown(job):
+    return json.loads(call("show", job.pk, "--json"))
+
+
+def assert_hidden_everywhere(client):
+    texts = [page(client, JOBS)]
+    for job in Job.objects.all():
+        texts += [call("show", job.pk), call("show", job.pk, "--json")]
+        texts += [get_job_page(client, job), page(client, f"{JOBS}{job.pk}/modify/")]
+        if BODY_KEYWORD in job.kwargs:
+            start = job.kwargs[BODY_KEYWORD][0][:24]
+            assert not any(start in text for text in texts)
+            assert not search_results(client, start)
+    assert not any(SECRET in text for text in texts)
+    assert not search_results(client, SECRET)
+
+
+@pytest.mark.parametrize(
+    ("canvas", "serializer"),
+    [
+        *((name, "json") for name in CANVASES),
+        *((name, "pickle") for name in ("chain", "chord", "starmap")),
+    ],
+)
+def test_canvas_hides_the_arguments_of_its_other_tasks(
+    configure, celery_task, admin_client, monkeypatch, app, canvas, serializer
+):
+    configure(accept_content=["json", "pickle"], result_extended=True)
+    received = []
+
+    @celery_task(leasequeue={"redact": ["token"]})
+    def send_link(token):
+        received.append(token)
+
+    for task in app.tasks.values():
+        monkeypatch.setattr(task, "serializer", serializer)
+        monkeypatch.setattr(task, "_exec_options", None)  # This caches the serializer.
+    CANVASES[canvas](send_link).delay()
+    assert (BODY_KEYWORD in Job.objects.earliest("pk").kwargs) == (serializer != "json")
+    assert_hidden_everywhere(admin_client)
+    run_all()
+    assert received == [SECRET]
+    assert_hidden_everywhere(admin_client)
+
+
+def test_task_names_are_shown_in_their_order():
+    first = add.si(1, 2).on_error(fail.si())
+    chain(first, echo.si(1), group(add.si(1, 2), fail.si())).delay()
+    shown = get_shown(Job.objects.get())["meta"]["celery"]
+    assert shown["canvas"] == {
+        "errbacks": [fail.name],
+        "chain": [echo.name, add.name, fail.name],
+    }
+    assert shown["headers"]["argsrepr"] == "(1, 2)"
+
+
+def test_unlock_job_names_the_body():
+    chord([add.si(1, 2), add.si(3, 4)], echo.si(SECRET)).delay()
+    job = Job.objects.get(task="celery.chord_unlock")
+    assert get_shown(job)["args"] == [job.args[0], [echo.name]]
+
+
+def test_error_of_a_starmap_does_not_quote_its_items(celery_task, admin_client):
+    @celery_task
+    def refuse(token):
+        raise ValueError(f"refused {token}")
+
+    refuse.starmap([(SECRET,)]).delay()
+    run_all()
+    assert Job.objects.get().errors[-1]["message"] == "refused [hidden]"
+    assert_hidden_everywhere(admin_client)
+
+
+def test_sender_of_a_periodic_task_shows_only_its_name(admin_client):
+    stored = {"task": echo.name, "args": [SECRET], "kwargs": {}, "options": {}}
+    kwargs = {"name": "nightly", "stored": stored}
+    job = Job.objects.dispatch(SENDER_TASK_NAME, kwargs=kwargs).job
+    assert get_shown(job)["kwargs"] == {"name": "nightly", "stored": [echo.name]}
+    assert_hidden_everywhere(admin_client)
+
+
+def test_job_of_a_removed_task_hides_its_canvas_and_its_headers(admin_client):
+    chain(echo.si(SECRET), echo.si(SECRET)).delay()
+    Job.objects.update(task="shop.tasks.removed")
+    assert_hidden_everywhere(admin_client)
+
+
+def test_serialized_job_is_found_by_its_visible_arguments(configure, admin_client):
+    configure(accept_content=["json", "pickle"])
+    job = get_job(add.apply_async(["TEA-7"], {"y": "CUP-8"}, serializer="pickle"))
+    for text in ("TEA-7", "args.y:CUP-8"):
+        assert list(search_results(admin_client, text)) == [job]
+
+
+@pytest.mark.parametrize(
+    "stored", [7, "{", "[]", {"canvas": 1}, {"canvas": "[1]"}, {"canvas": f'"{SECRET}'}]
+)
+def test_malformed_message_is_displayed_without_an_error(admin_client, stored):
+    add.delay(1, 2)
+    Job.objects.update(meta={"celery": stored, "own": "kept"})
+    assert get_shown(Job.objects.get())["meta"]["own"] == "kept"
+    assert_hidden_everywhere(admin_client)
