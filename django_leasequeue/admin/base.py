@@ -19,7 +19,7 @@ from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db import DatabaseError, router
 from django.db.models import Model, QuerySet
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, reverse
 from django.utils.functional import cached_property
 from django.utils.safestring import SafeData, mark_safe
@@ -159,6 +159,12 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         return OnlyListedFieldsChangeList
 
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        context = {"can_view_summaries": can_view_summaries(self.admin_site, request)}
+        return super().changelist_view(request, {**context, **(extra_context or {})})
+
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         """Return the ChangeList, and run its query now so that errors can be handled.
 
@@ -199,6 +205,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             **self.admin_site.each_context(request),
             "title": title,
             "opts": self.opts,
+            "can_view_summaries": can_view_summaries(self.admin_site, request),
             "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
             "crumbs": [{"label": label, "url": url} for label, url in crumbs],
         }
@@ -245,7 +252,8 @@ class AdminUrlBuilder:
     """Builds URLs within an admin site. A URL is "" if the user may not view its model."""
 
     def __init__(self, site: admin.AdminSite, request: HttpRequest) -> None:
-        self._site_name = site.name
+        self._site, self._request = site, request
+        self.can_view_summaries = can_view_summaries(site, request)
         self._viewable_models = {
             model
             for model in (Job, Queue, Schedule, Worker)
@@ -259,11 +267,23 @@ class AdminUrlBuilder:
 
     def task_list_url(self, **query: Any) -> str:
         """Return the URL of the list of tasks."""
-        return self._url(Job, "tasks", **query)
+        return self._url(Job, "tasks", **query) if self.can_view_summaries else ""
 
     def task_url(self, name: str) -> str:
         """Return the URL of a task's page."""
-        return self._url(Job, "task", name=name)
+        return self._url(Job, "task", name=name) if self.can_view_summaries else ""
+
+    def group_url(self, label: str) -> str:
+        """Return the URL of a group's page."""
+        if not self.can_view_summaries:
+            return ""
+        return get_admin_url(self._site.name, "group", label=label)
+
+    def get_job_urls(self, ids: list[int]) -> dict[int, str]:
+        """Return the URLs of the jobs that exist and that get_queryset() includes, by id."""
+        jobs = self._site.get_model_admin(Job).get_queryset(self._request)
+        found = jobs.filter(pk__in=ids).order_by().values_list("pk", flat=True)
+        return {pk: self.change_url(Job, pk) for pk in found}
 
     def change_url(self, model: type[Model], pk: Any) -> str:
         """Return the URL of an object's change page."""
@@ -273,7 +293,17 @@ class AdminUrlBuilder:
         if model not in self._viewable_models:
             return ""
         name = f"{model._meta.model_name}_{page}"
-        return get_admin_url(self._site_name, name, *args, **query)
+        return get_admin_url(self._site.name, name, *args, **query)
+
+
+def can_view_summaries(site: admin.AdminSite, request: HttpRequest) -> bool:
+    """Return whether the user may view jobs, and has JobAdmin's summary permission."""
+    jobs: Any = site.get_model_admin(Job) if site.is_registered(Job) else None
+    if jobs is None or not jobs.has_view_permission(request):
+        return False
+    # The project may have registered a plain ModelAdmin.
+    is_plain = not hasattr(jobs, "has_summary_permission")
+    return is_plain or jobs.has_summary_permission(request)
 
 
 def get_admin_url(site: str, name: str, /, *args: Any, **query: Any) -> str:
@@ -318,7 +348,6 @@ if TYPE_CHECKING:
         failed_steps_cache: int
         recent_steps_cache: list[StepWithResultPrefix]
         last_error: str
-        site_name: str
         admin_urls: AdminUrlBuilder
         short_arguments: str
         live_worker_id: int | None

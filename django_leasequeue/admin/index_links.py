@@ -5,7 +5,7 @@ from typing import Any
 from django.http import HttpRequest
 from django.urls import URLPattern
 
-from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.base import ReadOnlyAdmin, can_view_summaries
 from django_leasequeue.admin.jobs.job_admin import JobAdmin
 from django_leasequeue.models import Job
 from django_leasequeue.models.index_links import (
@@ -29,4 +29,4 @@ class IndexLinkAdmin(ReadOnlyAdmin):
         """Return whether this admin site has the linked page and the user may view it."""
         site = self.admin_site
         jobs = site.get_model_admin(Job) if site.is_registered(Job) else None
-        return isinstance(jobs, JobAdmin) and jobs.has_view_permission(request)
+        return isinstance(jobs, JobAdmin) and can_view_summaries(site, request)

@@ -8,9 +8,9 @@ from django.utils.html import escape, format_html_join
 from django.utils.safestring import mark_safe
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import AnnotatedJob, get_admin_url
+from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob, get_admin_url
 from django_leasequeue.jobs.why.sentences import Sentence
-from django_leasequeue.models import Job, Queue, Worker
+from django_leasequeue.models import Queue, Worker
 
 _JOB_PARAMS = ("job", "jobs", "failed", "obstacle")
 
@@ -18,8 +18,8 @@ _JOB_PARAMS = ("job", "jobs", "failed", "obstacle")
 def render_sentence(sentence: str, job: AnnotatedJob) -> str:
     """Render a sentence about a job. In a Sentence, link the jobs, group, queue and worker.
 
-    The translated template is filled in again, with escaped values. A queue or worker
-    is only linked if the user may view it.
+    The translated template is filled in again, with escaped values. A page is only
+    linked if the user may view it.
     """
     if not isinstance(sentence, Sentence):
         return escape(display.truncate_and_escape(sentence))
@@ -33,10 +33,9 @@ def render_sentence(sentence: str, job: AnnotatedJob) -> str:
 
 
 def _render_param(name: str, value: Any, job: AnnotatedJob) -> Any:
-    site, using = job.site_name, job._state.db
     if name in _JOB_PARAMS:
         return render_job_ids(
-            value if isinstance(value, list) else [value], site, using
+            value if isinstance(value, list) else [value], job.admin_urls
         )
     if isinstance(value, int):
         return value  # The template may format it with %d.
@@ -44,18 +43,16 @@ def _render_param(name: str, value: Any, job: AnnotatedJob) -> Any:
     if name == "worker":
         return render_worker_name(value, job)
     if name == "group":
-        return display.render_link(get_group_url(value, site), text)
+        return display.render_link(job.admin_urls.group_url(value), text)
     if name == "queue":
         return display.render_link(job.admin_urls.change_url(Queue, value), text)
     return display.isolate(text)
 
 
-def render_job_ids(ids: list[Any], site: str, using: str | None) -> str:
-    """Render job ids, each as a link unless its job has been removed."""
-    jobs = Job._base_manager.using(using).order_by()
-    numbers = [pk for pk in ids if isinstance(pk, int)]
-    existing = list(jobs.filter(pk__in=numbers).values_list("pk", flat=True))
-    urls = [get_change_url(site, "job", pk) if pk in existing else "" for pk in ids]
+def render_job_ids(ids: list[Any], admin_urls: AdminUrlBuilder) -> str:
+    """Render job ids, each as a link if the user can open its job."""
+    found = admin_urls.get_job_urls([pk for pk in ids if isinstance(pk, int)])
+    urls = [found.get(pk, "") if isinstance(pk, int) else "" for pk in ids]
     return format_html_join(", ", "{}", zip(map(display.render_link, urls, ids)))
 
 

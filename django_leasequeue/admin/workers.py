@@ -169,18 +169,18 @@ class WorkerAdmin(ReadOnlyAdmin):
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
-        """Add the worker's running jobs to its page, if the user may view jobs."""
+        """Add the worker's running jobs to its page, if the user may view summaries."""
         worker, urls = context["original"], AdminUrlBuilder(self.admin_site, request)
-        if url := urls.changelist_url(
-            Job, status__exact=Status.RUNNING, worker=worker.name
-        ):
+        if urls.can_view_summaries:
             running = scan_running_jobs(
                 get_job_table(), processing_until__isnull=False, worker=worker.name
             )
             jobs = list(running.values_list("pk", "task", "queue", "last_attempted_at"))
             now = worker.read_at
             jobs.sort(key=lambda job: (job[3] or now, job[0]))
-            context["jobs_url"] = url
+            context["jobs_url"] = urls.changelist_url(
+                Job, status__exact=Status.RUNNING, worker=worker.name
+            )
             context["more_jobs"] = len(jobs[MAX_SHOWN_JOBS:])
             context["jobs"] = [
                 (

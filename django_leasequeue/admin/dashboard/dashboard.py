@@ -77,7 +77,7 @@ class DashboardAdmin(ReadOnlyAdmin):
         With `?region` in the URL, render only the part of the page that is refreshed
         automatically.
         """
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         if request.method == "POST":
             if "ask" in request.POST and user_has_perm(
                 request, "leasequeue.pause_queue"

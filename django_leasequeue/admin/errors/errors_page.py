@@ -64,7 +64,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
 
     def errors_page(self, request: HttpRequest) -> HttpResponse:
         """Render the causes of errors, filtered by `since`, `until`, `queue` and `task`."""
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         jobs = get_job_table().order_by()
         params: dict[str, str] = {
             name: value

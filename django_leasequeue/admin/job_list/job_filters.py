@@ -14,7 +14,7 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.admin.base import discover_tasks
+from django_leasequeue.admin.base import can_view_summaries, discover_tasks
 from django_leasequeue.admin.job_list.job_range import (
     get_queue_names,
     parse_url_datetime,
@@ -40,6 +40,8 @@ class ExactValueFilter(admin.SimpleListFilter):
     """
 
     parameter_name: Any
+    # Whether the choices are read from tables that get_queryset() doesn't limit.
+    has_summary_choices = True
 
     def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
         """Return the values to list as choices."""
@@ -48,9 +50,10 @@ class ExactValueFilter(admin.SimpleListFilter):
     def lookups(
         self, request: HttpRequest, model_admin: "admin.ModelAdmin[Any]"
     ) -> list[tuple[str, str]]:
-        names = self.get_choice_values(model_admin.get_queryset(request))[
-            :MAX_FILTER_CHOICES
-        ]
+        names, site = [], model_admin.admin_site
+        if not self.has_summary_choices or can_view_summaries(site, request):
+            jobs = model_admin.get_queryset(request)
+            names = self.get_choice_values(jobs)[:MAX_FILTER_CHOICES]
         if len(names) == MAX_FILTER_CHOICES:
             template = _("%(title)s (the first %(count)d)")
             self.title = template % {"title": self.title, "count": MAX_FILTER_CHOICES}
@@ -83,6 +86,7 @@ class TaskFilter(ExactValueFilter):
 
     title = _("task")
     parameter_name = "task"
+    has_summary_choices = False
 
     def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
         discover_tasks()

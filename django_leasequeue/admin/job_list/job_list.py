@@ -87,6 +87,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
     matching_ids: list[int] | None = None
     # True if more jobs match than the list can show.
     is_truncated = False
+    can_view_summaries = False
     search_has_exact_matches = False
     period: job_periods.CalendarPeriod | None = None
     # The job id at which the list starts, or 0 to start from the beginning.
@@ -127,6 +128,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
     def get_queryset(
         self, request: HttpRequest, exclude_parameters: list[str | None] | None = None
     ) -> QuerySet[Any]:
+        self.can_view_summaries = self.model_admin.has_summary_permission(request)
         self.continuation_params = {
             key: request.GET[key]
             for key in (START_ID_VAR, SUBSTRING_VAR)
@@ -311,7 +313,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
                 text = _("Searched %(count)s jobs, up to job %(last)d.")
             else:
                 text = _("Searched %(count)s jobs, down to job %(last)d.")
-            notes.append(text % params)
+            if self.can_view_summaries:
+                notes.append(text % params)
             notes.append(_("More jobs may match."))
         if self.search_skipped_job_arguments:
             notes.append(
@@ -429,6 +432,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
     @cached_property
     def date_hierarchy_links(self) -> dict[str, Any]:
         """Context for the date hierarchy, in the format of Django's date_hierarchy tag."""
+        if not self.can_view_summaries:
+            return {"show": False}
         jobs = Job._base_manager.using(self.queryset.db)
         times = [
             time

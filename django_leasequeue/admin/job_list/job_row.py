@@ -71,11 +71,11 @@ def prefetch_row_data(
     live = dict(workers.live().values_list("name", "pk"))
     for job in running:
         job.live_worker_id = live.get(job.worker)
-        job.admin_urls = urls
     prefetch_paused_queues(list(jobs), jobs.db)
     ids = [job.pk for job in jobs] if can_view_data else []
     arguments = load_short_arguments(ids, jobs.db)
     for job in jobs:
+        job.admin_urls = urls
         job.short_arguments = arguments.get(job.pk, REDACTED_PLACEHOLDER)
 
 

@@ -17,7 +17,16 @@ from django.views.decorators.debug import sensitive_post_parameters
 
 from django_leasequeue import db
 from django_leasequeue.admin import display, hidden_data, sentence_links
-from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob, CappedPaginator
+from django_leasequeue.admin.actions.action_descriptions import (
+    JobAction,
+    JobIdsByOutcome,
+)
+from django_leasequeue.admin.base import (
+    AdminUrlBuilder,
+    AnnotatedJob,
+    CappedPaginator,
+    can_view_summaries,
+)
 from django_leasequeue.admin.dashboard.dashboard import DashboardAdmin
 from django_leasequeue.admin.dispatch.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
@@ -60,6 +69,7 @@ from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.steps.reports import current_wait_expression
 from django_leasequeue.utils import time_formats
 from django_leasequeue.workflows import dependencies
+from django_leasequeue.workflows.followers import CancelledDependentJobs
 from django_leasequeue.workflows.reports.workflow_graph import is_in_workflow_condition
 
 STATUS_FIELD = display.make_row_display(Job, "status", job_row.render_status)
@@ -306,6 +316,19 @@ class JobAdmin(
         ]
         return [*urls, *super().get_urls()]
 
+    def has_summary_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may see what is read from all jobs, ignoring get_queryset().
+
+        That includes the dashboard, errors, tasks, groups, workflows and related jobs.
+        Override this together with get_queryset() to separate tenants.
+        """
+        return True
+
+    def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
+        """Return the permissions, with "summary" for the links of app_index.html."""
+        summary = can_view_summaries(self.admin_site, request)
+        return {**super().get_model_perms(request), "summary": summary}
+
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the jobs. On a job's page, annotate which related rows exist."""
         rows = super().get_queryset(request)
@@ -330,7 +353,6 @@ class JobAdmin(
         if job is not None:
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
             job_row.prefetch_paused_queues([job], job._state.db)
-            job.site_name = self.admin_site.name
             job.admin_urls = AdminUrlBuilder(self.admin_site, request)
         return job
 
@@ -352,7 +374,9 @@ class JobAdmin(
             optional["awaited_group"] = ()
         if not job_page.get_relations(obj, self.admin_site.name):
             optional["neighbours"] = ()
-        if not getattr(obj, "is_in_workflow", False):
+        if not (
+            getattr(obj, "is_in_workflow", False) and obj.admin_urls.can_view_summaries
+        ):
             optional["workflow"] = ()
         if not get_current_round_steps(obj):
             optional["steps"] = ()
@@ -383,6 +407,21 @@ class JobAdmin(
         urls = AdminUrlBuilder(self.admin_site, request)
         can_view_data = self.has_see_arguments_permission(request)
         job_row.prefetch_row_data(rows, can_view_data, urls)
+
+    def _show_result_messages(
+        self, request: HttpRequest, job_action: JobAction, results: JobIdsByOutcome
+    ) -> None:
+        if not self.has_summary_permission(request):
+            # The values are the ids of the other jobs that prevented a change.
+            results = {outcome: dict.fromkeys(ids) for outcome, ids in results.items()}
+        super()._show_result_messages(request, job_action, results)
+
+    def _warn_about_cancelled_dependents(
+        self, request: HttpRequest, cancelled: CancelledDependentJobs
+    ) -> None:
+        if not self.has_summary_permission(request):
+            cancelled = cancelled._replace(left_cancelled=[])
+        super()._warn_about_cancelled_dependents(request, cancelled)
 
     def get_paginator(
         self,
@@ -468,15 +507,12 @@ class JobAdmin(
         """Show the group that must finish before the job can start."""
         if (label := job.after_group) is None:
             return display.EMPTY_VALUE_DISPLAY
-        url = sentence_links.get_group_url(label, self.admin_site.name)
-        return display.render_link(url, label)
+        return display.render_link(job.admin_urls.group_url(label), label)
 
     @admin.display(description=_("superseded by"))
     def superseded_by_link(self, job: AnnotatedJob) -> str:
         """Show a link to the job that has superseded this one."""
-        return sentence_links.render_job_ids(
-            [job.superseded_by], self.admin_site.name, job._state.db
-        )
+        return sentence_links.render_job_ids([job.superseded_by], job.admin_urls)
 
     @admin.display(description=_("attempts"))
     def attempts_made(self, job: AnnotatedJob) -> str:

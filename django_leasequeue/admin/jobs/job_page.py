@@ -37,7 +37,11 @@ from django_leasequeue.dedup import (
     job_has_expired,
 )
 from django_leasequeue.jobs.errors.stored_logs import LOG_KEYS
-from django_leasequeue.jobs.why.causes import JobDiagnostics
+from django_leasequeue.jobs.why.causes import (
+    CauseKind,
+    JobDiagnostics,
+    explain_finished_job,
+)
 from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.jobs.why.why import explain_job
 from django_leasequeue.models import GroupWait, Job, Schedule, Step
@@ -78,6 +82,16 @@ MAX_SHOWN_STEPS = history.MAX_TIMELINE_STEPS
 # of a group are counted, newest first. MAX_LINKED_JOBS is how many jobs are linked on
 # each line.
 MAX_COUNTED_JOBS, MAX_LINKED_JOBS = 1_000, 10
+# The causes whose sentences name or count other jobs.
+CAUSES_ABOUT_OTHER_JOBS = (
+    CauseKind.AWAITS_GROUP,
+    CauseKind.AWAITS_JOBS,
+    CauseKind.BEHIND_OTHER_JOBS,
+    CauseKind.CONCURRENCY_LIMITED,
+    CauseKind.NEXT_IN_QUEUE,
+    CauseKind.RATE_BACKLOG,
+    CauseKind.TAKES_TURNS,
+)
 _STEP_KIND_LABELS: dict[str | None, Any] = {
     StepKind.LOOP: gettext_lazy("loop"),
     StepKind.SLEEP: gettext_lazy("sleep"),
@@ -95,13 +109,13 @@ def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
     return display.render_link(url, value)
 
 
-def render_task_links(job: Job, site: str) -> str:
+def render_task_links(job: AnnotatedJob, site: str) -> str:
     """Render the job's task as a link to all of its jobs, followed by a link to its page."""
-    url = get_admin_url(site, "job_task", name=job.task)
+    jobs = render_filtered_job_list_link(job, "task", site)
+    if not (url := job.admin_urls.task_url(job.task)):
+        return jobs
     return format_html(
-        "{} ({})",
-        render_filtered_job_list_link(job, "task", site),
-        display.render_link(url, _("wait and run times")),
+        "{} ({})", jobs, display.render_link(url, _("wait and run times"))
     )
 
 
@@ -116,13 +130,28 @@ def render_why_not_running(job: AnnotatedJob) -> str:
     """Render an explanation of why the job is not running, with the main reason first."""
     # Explain this instance. The row may have changed since, and isn't redacted.
     rows = Job.objects.using(job._state.db)
-    reasons = explain_job(JobDiagnostics(job, job.read_at, rows))
+    diagnostics = JobDiagnostics(job, job.read_at, rows)
+    if job.admin_urls.can_view_summaries:
+        sentences = [cause.sentence for cause in explain_job(diagnostics)]
+    else:
+        sentences = _explain_without_other_jobs(diagnostics)
     lines = format_html_join(
-        "",
-        "<li>{}</li>",
-        ((render_sentence(cause.sentence, job),) for cause in reasons),
+        "", "<li>{}</li>", ((render_sentence(text, job),) for text in sentences)
     )
     return format_html('<ul class="leasequeue-why">{}</ul>', lines)
+
+
+def _explain_without_other_jobs(diagnostics: JobDiagnostics) -> list[str]:
+    """Return the sentences of why(), with one in place of all that describe other jobs."""
+    # For a cancelled job, explain_job() would look up the state of its predecessors.
+    explain = explain_finished_job if diagnostics.job.status in FINAL else explain_job
+    sentences = (
+        _("It is waiting for other jobs or for a free worker.")
+        if cause.kind in CAUSES_ABOUT_OTHER_JOBS
+        else cause.sentence
+        for cause in explain(diagnostics)
+    )
+    return list(dict.fromkeys(sentences))
 
 
 def get_relations(job: AnnotatedJob, site: str) -> list[tuple[str, Any]]:
@@ -131,6 +160,8 @@ def get_relations(job: AnnotatedJob, site: str) -> list[tuple[str, Any]]:
     `site` is the name of the admin site. Each kind of relation costs a small query, so
     the result is cached on the instance.
     """
+    if not job.admin_urls.can_view_summaries:
+        return []
     if not hasattr(job, "relations"):
         job.relations = [
             *_iter_dispatched_by_links(job, site),
@@ -471,7 +502,7 @@ def describe_job_holding_dedup_id(job: AnnotatedJob, site: str) -> str:
     """
     if job.dedup_id is not None:
         return _describe_dedup_duration(job) or _get_dedup_id_free_message()
-    if job.released_dedup_id is None:
+    if job.released_dedup_id is None or not job.admin_urls.can_view_summaries:
         return EMPTY_VALUE_DISPLAY
     jobs = Job.objects.using(job._state.db).order_by()
     same_dedup_id = jobs.filter(queue=job.queue, dedup_id=job.released_dedup_id)

@@ -25,6 +25,7 @@ from django_leasequeue.admin.base import (
     AdminUrlBuilder,
     OnlyListedFieldsChangeList,
     ReadOnlyAdmin,
+    can_view_summaries,
     discover_tasks,
     user_has_perm,
 )
@@ -304,8 +305,10 @@ class QueueAdmin(ReadOnlyAdmin):
         return matches[0] if matches else None
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Return the columns, without the job counts if the user may not view jobs."""
-        hidden = () if self._can_view_jobs(request) else JOB_COUNT_FIELDS
+        """Return the columns, without the job counts if the user may not view summaries."""
+        hidden = (
+            () if can_view_summaries(self.admin_site, request) else JOB_COUNT_FIELDS
+        )
         return [column for column in self.list_display if column not in hidden]
 
     def _load_row_data(self, request: HttpRequest, rows: Any) -> None:
@@ -316,14 +319,11 @@ class QueueAdmin(ReadOnlyAdmin):
         urls = AdminUrlBuilder(self.admin_site, request)
         using = router.db_for_write(Queue)
         figures = queue_rows.read_queue_figures(
-            queues, using, count_jobs=self._can_view_jobs(request)
+            queues, using, count_jobs=can_view_summaries(self.admin_site, request)
         )
         rows = queue_rows.build_queue_rows(figures, using, urls)
         for queue, row in zip(queues, rows, strict=True):
             queue.figures = row
-
-    def _can_view_jobs(self, request: HttpRequest) -> bool:
-        return bool(AdminUrlBuilder(self.admin_site, request).changelist_url(Job))
 
     @admin.display(description=_("state"))
     def state(self, queue: Any) -> Any:
@@ -438,7 +438,7 @@ class QueueAdmin(ReadOnlyAdmin):
         optional: dict[str, tuple[str, ...]] = {
             name: (name,) for name in _PAUSE_COLUMNS
         }
-        if not self._can_view_jobs(request):
+        if not can_view_summaries(self.admin_site, request):
             optional |= {field.__name__: () for field in JOB_COUNT_FIELDS}
         fieldsets = super().get_fieldsets(request, obj)
         return list(display.omit_empty_fields(obj, fieldsets, optional))

@@ -86,7 +86,7 @@ class TaskPagesAdmin(ReadOnlyAdmin):
 
     def task_list_page(self, request: HttpRequest) -> HttpResponse:
         """List the tasks that are registered or have run, for `?period=`, ordered by `?sort=`."""
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         period = PERIODS.get(request.GET.get("period", DAY.name))
         sort = request.GET.get("sort", "trend")
         if period is None or sort not in _COLUMNS:
@@ -137,7 +137,7 @@ class TaskPagesAdmin(ReadOnlyAdmin):
 
     def task_page(self, request: HttpRequest) -> HttpResponse:
         """Render the last day and week of the task given by `?name=`, registered or not."""
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         name = request.GET.get("name", "")
         if not name or find_unstorable_character(name):
             raise BadRequest("Invalid task name.")

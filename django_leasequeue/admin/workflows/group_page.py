@@ -37,7 +37,7 @@ class GroupPageAdmin(JobResumeAdmin):
         The label is a query parameter, not a part of the path, because it may contain
         any character.
         """
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         label = request.GET.get("label", "")
         rows, site = get_job_table(), self.admin_site.name
         try:
@@ -70,7 +70,7 @@ class GroupPageAdmin(JobResumeAdmin):
 
     def group_list_page(self, request: HttpRequest) -> HttpResponse:
         """Render a page of groups, with the parameters `q`, `status` and `from`."""
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         prefix, status = request.GET.get("q", ""), request.GET.get("status") or None
         try:
             page = group_list.list_groups(

@@ -34,6 +34,7 @@ from django_leasequeue.admin.actions.job_actions import (
 )
 from django_leasequeue.admin.base import (
     AnnotatedJob,
+    can_view_summaries,
     get_admin_user_label,
     get_job_table,
     logger,
@@ -126,8 +127,9 @@ class JobResumeAdmin(JobActionsAdmin):
         """Warn if a retry would repeat steps or leave followers cancelled, and offer to resume."""
         if job_action is not RETRY_ACTION:
             return {}
-        limit = MAX_REPORTED_CANCELLED_JOBS
-        count = len(get_cancelled_dependent_ids(get_job_table(), ids, limit))
+        limit, count = MAX_REPORTED_CANCELLED_JOBS, 0
+        if can_view_summaries(self.admin_site, request):
+            count = len(get_cancelled_dependent_ids(get_job_table(), ids, limit))
         with_steps = list_jobs_with_steps(get_job_table(), ids)
         failed = db.filter_by_ids(get_job_table(), with_steps, status=Status.FAILED)
         context: dict[str, Any] = {
@@ -213,6 +215,7 @@ class JobResumeAdmin(JobActionsAdmin):
 
     def _resume_group_view(self, request: HttpRequest) -> HttpResponse:
         """Confirm (GET) or resume (POST) the workflows of the group given by `?label=`."""
+        self._check_access(request, permission="summary")
         self._check_access(request, permission="retry")
         label = request.GET.get("label", "")
         try:

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import get_job_table
+from django_leasequeue.admin.base import AnnotatedJob, get_job_table
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
 from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
 from django_leasequeue.admin.workflows.workflow_picture import (
@@ -53,8 +53,10 @@ class WorkflowPageAdmin(JobResumeAdmin):
         css = {"all": ["leasequeue/workflows.css"]}
 
     @admin.display(description=gettext_lazy("workflow"))
-    def workflow(self, job: Job) -> str:
+    def workflow(self, job: AnnotatedJob) -> str:
         """Show the picture of the job's workflow or, if that is large, only a link to it."""
+        if not job.admin_urls.can_view_summaries:
+            return display.EMPTY_VALUE_DISPLAY
         site = self.admin_site.name
         workflow = get_workflow(
             Job.objects.using(job._state.db), job.pk, JOB_PAGE_LIMITS, status=job.status
@@ -74,7 +76,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
         Below the picture, list the jobs of the box that holds the job `?box=`, those in
         the status `?status=`, or those that match both.
         """
-        self._check_access(request)
+        self._check_access(request, permission="summary")
         rows, site = get_job_table(), self.admin_site.name
         try:
             start = _parse_start(request)
@@ -119,6 +121,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
         Resuming one of its jobs would miss the branches that only share a successful
         predecessor with that job.
         """
+        self._check_access(request, permission="summary")
         self._check_access(request, permission="retry")
         rows = get_job_table()
         try:

@@ -383,7 +383,8 @@ def test_unknown_task_and_status(admin_client):
     assert display.render_status_badge("paused<b>") == (
         '<span class="leasequeue-status leasequeue-unknown">paused&lt;b&gt;</span>'
     )
-    job.status, job.read_at = "paused", NOON
+    job = admin_client.get(f"{JOBS}{job.pk}/change/").context["original"]
+    job.status = "paused"
     with mock.patch.object(JobAdmin, "get_object", return_value=job):
         assert field_text(get_job_page(admin_client, job), "status") == "paused"
 
