@@ -167,6 +167,11 @@ class LeaseQueueBackend(BaseTaskBackend):
         if callable(dedup):
             dedup_result: Any = dedup(*values, **kwargs)
             dedup = dedup_result
+        limits = get_overridden_limits(task)
+        for name in ("concurrency", "rate"):
+            if callable(limits.get(name)):
+                limit = limits[name](*values, **kwargs)
+                limits[name] = [] if limit is None else limit
         queue_task: Any = SimpleNamespace(options=task_options)
         try:
             dispatch = jobs.dispatch(
@@ -180,7 +185,7 @@ class LeaseQueueBackend(BaseTaskBackend):
                 max_attempts=attempts,
                 dedup=dedup,
                 **options,
-                **get_overridden_limits(task),
+                **limits,
             )
         except UndiscoverableTask as error:
             raise InvalidTask(str(error)) from error

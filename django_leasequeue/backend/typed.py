@@ -46,8 +46,10 @@ if TYPE_CHECKING:
             max_attempts: int | None = None,
             timeout: TimeoutOption = ...,
             expires: ExpiresOption = ...,
-            concurrency: ConcurrencyOption | None = None,
-            rate: RateOption | None = None,
+            concurrency: ConcurrencyOption
+            | Callable[..., ConcurrencyOption | None]
+            | None = None,
+            rate: RateOption | Callable[..., RateOption | None] | None = None,
             share: ShareOption | None = None,
             **options: Unpack[PerJobKeywords],
         ) -> "LeaseTask[P, R]":

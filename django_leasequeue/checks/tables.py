@@ -146,7 +146,7 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
                 f"After the deploy, run 'manage.py jobs change --task {outdated.task} "
                 f"--limits update --database {alias}'. The command overwrites limits passed to "
                 "using() for the same keys. If using() overrides these limits on purpose, "
-                "silence this check instead.",
+                "make the task's option a function that returns them, or silence this check.",
             )
 
 
@@ -215,7 +215,10 @@ def _iter_jobs_with_outdated_limits(using: str) -> Iterator[tuple[int, str, str]
     columns = ("task", "queue", "args", "kwargs", *limits_to_column_values([]))
     for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
         for job in jobs.only(*columns).iterator(chunk_size=100):
-            declared = get_declared_limits(job.task, job.args, job.kwargs) or []
+            try:
+                declared = get_declared_limits(job.task, job.args, job.kwargs) or []
+            except Exception:
+                continue  # The task's function has failed, so the limits are unknown.
             if has_outdated_limits(get_job_limits(job), declared, job.queue):
                 yield job.pk, job.task, ""
 

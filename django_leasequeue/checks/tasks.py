@@ -184,6 +184,11 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report the task's schedules that would fail to create a job."""
     for rule in task.schedule:
         schedule = Schedule(name=rule.name, **rule.columns(task.name))
+        # Don't call functions for limits. They may query tables that `migrate` has yet to
+        # create, and this check would prevent that.
+        schedule.options = {
+            name: [] for name in task.computed_limit_options
+        } | schedule.options
         using = routing.get_queue_database(rule.queue or task.queue)
         try:
             firing.validate_schedule(schedule, using)

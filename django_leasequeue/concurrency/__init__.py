@@ -58,8 +58,8 @@ class Concurrency:
     """Run at most `limit` jobs with the same `key` at once, across all tasks and queues.
 
     - `key`: 1 to 255 characters, compared exactly. In `@task(concurrency=...)` it is a format
-      string with plain argument names, such as "tenant:{tenant_id}". In a dispatch it is used
-      literally.
+      string with plain argument names, such as "tenant:{tenant_id}". In a dispatch, and in the
+      result of a function, it is used literally.
     - `limit`: an integer, at least 1. Jobs with the same key may have different limits. Each
       job obeys the limit that it was dispatched with.
     - `supersedes`: whether a new job cancels older pending jobs with the same key.
@@ -260,6 +260,11 @@ class Limit(NamedTuple):
     def from_option(cls, option: Concurrency | Rate) -> Limit:
         """Create a Limit from a Concurrency or a Rate."""
         return cls(option.key, option.limit, getattr(option, "per", None))
+
+    @property
+    def option(self) -> str:
+        """The name of the option that sets this kind of limit."""
+        return "concurrency" if self.per is None else "rate"
 
     @property
     def waiting_line_id(self) -> int:

@@ -18,6 +18,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
+from django_leasequeue.concurrency import ConcurrencyOption, RateOption
 from django_leasequeue.dedup import DispatchOutcome, expired_job_condition
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import expiry
@@ -393,6 +394,8 @@ class JobQuerySet(WorkerQuerySetMethods):
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
         limits: Literal["update", "reset"] | None = None,
+        concurrency: ConcurrencyOption | None = None,
+        rate: RateOption | None = None,
         let_expire: bool | None = None,
     ) -> ChangeResult:
         """Change the pending jobs in this queryset. Options that you omit are kept.
@@ -406,6 +409,8 @@ class JobQuerySet(WorkerQuerySetMethods):
         - A job is skipped if another job in the new `queue` holds the same dedup id.
         - `limits="update"` applies the current concurrency keys and rates of each job's
           task and queue. "reset" also drops the job's other limits.
+        - `concurrency` and `rate` replace the job's own, and take precedence over
+          `limits`. `supersedes=True` cancels no job.
 
         A job that is postponed beyond its expiry never runs. `let_expire=True` allows
         that, and False raises ValueError. The default is to raise if the queryset selects
@@ -425,6 +430,8 @@ class JobQuerySet(WorkerQuerySetMethods):
             kwargs=kwargs,
             max_attempts=max_attempts,
             limits=limits,
+            concurrency=concurrency,
+            rate=rate,
         )
         selection = self._cancel_expired_and_select()
         result = change.change(selection, changes, let_expire)

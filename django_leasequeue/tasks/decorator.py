@@ -250,7 +250,9 @@ def task(
     - `dedup`: an id, a Dedup, or a callable that takes the task's arguments and returns either.
     - `concurrency`: a key such as "tenant:{tenant_id}" to run one job per key at a time, a
       Concurrency for a higher limit, or a list of these.
-    - `rate`: a Rate or a list of them, limiting how many jobs start in a window.
+    - `rate`: a Rate or a list of them, limiting how many jobs start in a window. Like
+      `concurrency`, it may be a callable that takes the task's arguments and returns the
+      limits or None.
     - `share`: a key such as "tenant:{tenant_id}", or a Share with a weight. Jobs with different
       keys take turns within a queue and priority.
     - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to the TIMEOUT

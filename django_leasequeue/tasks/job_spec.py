@@ -301,6 +301,11 @@ def prepare_job(spec: JobSpec, *, warn: bool = True) -> PreparedJob:
         task.concurrency or task.rate or task.share
     ):
         key_arguments = rebuild_arguments(task, args, kwargs)
+    # Treat a function's result as an option of the dispatch, whose keys are literal.
+    if spec.concurrency is None and callable(task.concurrency):
+        spec = spec._replace(concurrency=task.get_concurrency_for_args(*key_arguments))
+    if spec.rate is None and callable(task.rate):
+        spec = spec._replace(rate=task.get_rates_for_args(*key_arguments))
     limits, supersedes = _get_concurrency_and_rate_columns(
         spec, task, queue, *key_arguments
     )

@@ -34,8 +34,8 @@ class TaskExecutionKeywords(TypedDict, total=False):
     on_timeout: Literal["retry", "fail"]
     atomic: bool
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None
-    concurrency: ConcurrencyOption | None
-    rate: RateOption | None
+    concurrency: ConcurrencyOption | Callable[..., ConcurrencyOption | None] | None
+    rate: RateOption | Callable[..., RateOption | None] | None
     share: ShareOption | None
     retention: Any
     aliases: str | Sequence[str]

@@ -5,10 +5,11 @@ All options are validated when the task is defined.
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from asgiref.sync import iscoroutinefunction
 
@@ -71,6 +72,7 @@ MIN_PRIORITY, MAX_PRIORITY = -100, 100
 ON_TIMEOUT_CHOICES = ("retry", "fail")
 # The return type of Signal.send_robust(): (receiver, response or exception) pairs.
 SignalResponses = list[tuple[Any, Any]]
+T = TypeVar("T")
 
 
 class TaskAdapter(Protocol):
@@ -165,10 +167,12 @@ class TaskOptions:
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None
     # Limits on how many jobs with the same key run at once. Each key is a format string
     # that is filled in with the task's arguments. A plain string implies a limit of 1.
-    concurrency: ConcurrencyOption | None = None
+    concurrency: ConcurrencyOption | Callable[..., ConcurrencyOption | None] | None = (
+        None
+    )
     # Limits on how many jobs start in a period. Each key is a format string that is
     # filled in with the task's arguments.
-    rate: RateOption | None = None
+    rate: RateOption | Callable[..., RateOption | None] | None = None
     # The key under which jobs take turns, also a format string.
     share: ShareOption | None = None
     # The task's cron() and every() rules, normalized to a tuple of named Recurrence objects.
@@ -276,15 +280,19 @@ class TaskOptions:
         """Validate the dedup, concurrency, rate and share options."""
         if not callable(self.dedup):
             as_dedup(self.dedup)
-        if not isinstance(self.concurrency, str | Concurrency | list | tuple | None):
-            raise TypeError(
-                f"The concurrency key of {self.name!r} must be a str, or a Concurrency such as "
-                f"Concurrency('key', limit=3), not {self.concurrency!r}."
-            )
-        keys = self.concurrency_keys
-        self._set_option("concurrency", keys[0] if len(keys) == 1 else keys or None)
-        self._set_option("rate", self.rates or None)
-        for key in keys:
+        if not callable(self.concurrency):
+            if not isinstance(
+                self.concurrency, str | Concurrency | list | tuple | None
+            ):
+                raise TypeError(
+                    f"The concurrency key of {self.name!r} must be a str, or a Concurrency such as "
+                    f"Concurrency('key', limit=3), not {self.concurrency!r}."
+                )
+            keys = self.concurrency_keys
+            self._set_option("concurrency", keys[0] if len(keys) == 1 else keys or None)
+        if not callable(self.rate):
+            self._set_option("rate", self.rates or None)
+        for key in self.concurrency_keys:
             validate_key_format(self.name, key, self.signature)
         for rate in self.rates:
             validate_key_format(self.name, rate, self.signature)
@@ -405,19 +413,32 @@ class TaskOptions:
         return as_dedup(dedup)
 
     @cached_property
+    def computed_limit_options(self) -> list[str]:
+        """The names of those options among `concurrency` and `rate` that are functions."""
+        return [
+            name for name in ("concurrency", "rate") if callable(getattr(self, name))
+        ]
+
+    @cached_property
     def concurrency_keys(self) -> tuple[Concurrency, ...]:
-        """The task's concurrency limits. Their keys are still templates, like "user:{id}"."""
+        """The task's fixed concurrency limits. Their keys are templates, like "user:{id}"."""
+        if callable(self.concurrency):
+            return ()
         return normalize_concurrency_option(self.concurrency)
 
     @cached_property
     def rates(self) -> tuple[Rate, ...]:
-        """The task's rate limits. Their keys are still templates, like "user:{id}"."""
-        return normalize_rate_option(self.rate)
+        """The task's fixed rate limits. Their keys are templates, like "user:{id}"."""
+        return () if callable(self.rate) else normalize_rate_option(self.rate)
 
     def get_concurrency_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[Concurrency]:
-        """Return the task's concurrency limits, with their keys formatted from these arguments."""
+        """Return the task's concurrency limits for a job with these arguments."""
+        if callable(self.concurrency):
+            return self._compute_limits(
+                "concurrency", normalize_concurrency_option, args, kwargs
+            )
         return [
             with_formatted_key(key, self.name, self.signature, args, kwargs)
             for key in self.concurrency_keys
@@ -426,11 +447,29 @@ class TaskOptions:
     def get_rates_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[Rate]:
-        """Return the task's rate limits, with their keys formatted from these arguments."""
+        """Return the task's rate limits for a job with these arguments."""
+        if callable(self.rate):
+            return self._compute_limits("rate", normalize_rate_option, args, kwargs)
         return [
             with_formatted_key(rate, self.name, self.signature, args, kwargs)
             for rate in self.rates
         ]
+
+    def _compute_limits(
+        self,
+        option: str,
+        normalize: Callable[[Any], tuple[T, ...]],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> list[T]:
+        """Call an option's function with copies of the arguments, since it may mutate them."""
+        value = getattr(self, option)(*deepcopy(args), **deepcopy(kwargs))
+        try:
+            return list(normalize(value))
+        except (TypeError, ValueError) as error:
+            raise type(error)(
+                f"The {option} function of {self.name!r} returned an invalid value: {error}"
+            ) from None
 
     def get_share_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]

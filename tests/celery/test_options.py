@@ -108,6 +108,24 @@ def test_dedup_function_gets_the_real_arguments_of_a_pickle(configure, celery_ta
     assert Job.objects.count() == 2
 
 
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_limit_functions_get_the_real_arguments(configure, celery_task, serializer):
+    configure(accept_content=["pickle", "json"])
+    plans = {7: 2}
+    options = {
+        "concurrency": lambda tenant: f"sync:{tenant['id']}",
+        "rate": lambda tenant: plans[tenant["id"]] and Rate("api", plans[7], per=60),
+    }
+    celery_task(
+        name="sync{}", leasequeue=options, serializer=serializer, rate_limit="1/h"
+    )(synchronise).delay({"id": 7})
+    fixed = [{"key": "sync:7", "limit": 1}, {"key": "sync{}", "limit": 1, "per": HOUR}]
+    assert Job.objects.get().limits == [*fixed, {"key": "api", "limit": 2, "per": 60}]
+    plans[7] = None
+    Job.objects.all().change(limits="reset")
+    assert Job.objects.get().limits == fixed
+
+
 def test_replacing_send_keeps_the_identity_of_the_job():
     options = {"dedup": Dedup("once", replace=True)}
     first = echo.apply_async((1,), leasequeue=options)

@@ -8,6 +8,7 @@ from django.db import models
 class Seller(models.Model):
     name = models.CharField(max_length=100)
     webhook_url = models.URLField(blank=True)
+    plan = models.CharField(max_length=20, default="free")
 
     def __str__(self):
         return self.name

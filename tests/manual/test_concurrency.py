@@ -75,6 +75,13 @@ def test_table_of_start_times(page):
         assert ", ".join(starts) == shown
 
 
+def test_limit_from_a_function(page):
+    page.shop.models.Seller.objects.filter(pk=2).update(plan="pro")
+    dispatch = page.shop.tasks.import_catalog.dispatch
+    assert key_and_limit(dispatch(1, "a.csv")) == ("import:1", 1)
+    assert key_and_limit(dispatch(2, "a.csv")) == ("import:2", 5)
+
+
 def test_queue_concurrency_exempts_jobs_with_a_key(page):
     page.run("A whole queue")
     assert conf.get_errors() == []
@@ -118,6 +125,13 @@ def test_update_of_limits_applies_the_new_rate(page, settings, old_limit, exampl
     set_mail_rate(settings, 2)
     page.blocks("Changing a limit")[example].run()
     assert list(jobs.all()) == before
+    assert len(run_jobs()) == 2
+
+
+def test_rate_passed_to_change_is_applied(page):
+    dispatch_to_mail_queue(page, 4)
+    for block in page.blocks("Changing a limit")[1:]:
+        block.run()
     assert len(run_jobs()) == 2
 
 

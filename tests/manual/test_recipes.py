@@ -175,6 +175,33 @@ def test_rate_holds_jobs_back_and_429_uses_no_attempt(page, http, settings):
     assert (len(runs), runs[-1].word, runs[-1].job.attempts) == (4, "succeeded", 2)
 
 
+def test_new_plan_reaches_the_waiting_jobs_of_one_seller(page):
+    tasks, upgrade, command = page.blocks("A rate for each plan")
+    tasks.run()
+    page.shop.shipping.create_label.return_value = "label"
+    create_label, sellers = (
+        page.shop.tasks.create_label,
+        page.shop.models.Seller.objects,
+    )
+    Job.objects.dispatch_many(
+        create_label.spec(seller, order) for seller in (1, 2) for order in range(70)
+    )
+
+    def count_labels():
+        run_jobs()
+        done = Job.objects.of_task(create_label).filter(status="succeeded")
+        return Counter(job.args[0] for job in done)
+
+    assert count_labels() == {1: 3, 2: 3}
+    upgrade.run()
+    assert count_labels() == {1: 60, 2: 3}
+    sellers.filter(pk=1).update(plan="enterprise")
+    sellers.filter(pk=2).delete()
+    page.shop.tasks.LABELS_PER_MINUTE["free"] = 5
+    command.run()
+    assert count_labels() == {1: 70, 2: 5}
+
+
 def test_dead_letter_is_reported_and_retried(page, settings):
     address = "admin@example.com"
     settings.ADMINS = [address if django.VERSION >= (6, 0) else ("Admin", address)]

@@ -318,6 +318,9 @@ class Driver:
             values["args"] = [values.pop("arg")]
         if "run_at" in values:
             values["run_at"] = _to_datetime(values["run_at"])
+        for name, option in (("concurrency", Concurrency), ("rate", Rate)):
+            if name in values:
+                values[name] = [option(*limit) for limit in values[name]]
         values["let_expire"] = len(jobs) > 1
         return _result_to_dict(self._queryset(jobs).change(**values))
 

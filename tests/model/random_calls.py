@@ -66,6 +66,8 @@ CHANGE_VALUES = {
     "queue": QUEUES,
     "max_attempts": [3],
     "limits": ["update", "reset"],
+    "concurrency": [[], [("k", 1)], [("k", 2)], [("l", 1), ("k", 1)]],
+    "rate": [[], [("r", 1, 930)], [("r", 2, 930)], [("r", 1, 150)]],
 }
 OUTCOME_VALUES = {
     "Succeeded": [1, 2, 3, Decimal("4.0"), None],

@@ -594,7 +594,10 @@ class Model:
 
         return _group_by_result(self._cancel_expired(self._get_jobs(jobs)), run_now)
 
-    def change(self, jobs, delay=None, arg=None, queue=None, limits=None, **values):
+    def change(
+        self, jobs, delay=None, arg=None, queue=None, limits=None, concurrency=None,
+        rate=None, **values,
+    ):  # fmt: skip
         """Update pending jobs. `values` may contain priority, run_at and max_attempts."""
 
         def updated_copy(job):
@@ -621,6 +624,7 @@ class Model:
                     queue,
                     _with_queue_limits(job_limits, queue, has_no_key),
                 )
+            _replace_limits(new, concurrency, rate)
             if (new.lane, new.share, new.run_at) != (job.lane, job.share, job.run_at):
                 new.turn = None
             return new
@@ -1554,6 +1558,18 @@ def _update_limits(job, keeps_others):
         job.limits = _with_queue_limits(declared, job.queue, not declared)
     elif not set(declared) <= set(job.limits):
         job.limits[1:1] = declared
+
+
+def _replace_limits(job, concurrency, rate):
+    """Give a job these limits as a dispatch would. None keeps the limits of that kind."""
+    given = [Limit(*limit) for limit in (*(concurrency or ()), *(rate or ()))]
+    dispatched = _with_queue_limits(given, job.queue, not concurrency)
+    keys = job.limits if concurrency is None else dispatched
+    rates = job.limits if rate is None else dispatched
+    job.limits = [
+        *(limit for limit in keys if not limit.per),
+        *(limit for limit in rates if limit.per),
+    ]
 
 
 def _update_derived_keys(job, old_arg):

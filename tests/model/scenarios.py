@@ -329,6 +329,14 @@ def _limits():
             f"{kind}-cancel-claim",
             Scenario(waiting, call("cancel", jobs=[1]), claim()),
         )
+        raised = {
+            option: [(key, 2, *per) for key, _, *per in values]
+            for option, values in limit.items()
+        }
+        yield (
+            f"{kind}-change-claim",
+            Scenario([*waiting, claim(1)], call("change", jobs=[2], **raised), claim()),
+        )
         yield (
             f"{kind}-success-claim",
             Scenario([*waiting, claim(1)], settle(1), claim()),

@@ -4,7 +4,7 @@ from collections.abc import Coroutine
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_type
 
-from django_leasequeue import Concurrency, Dedup, JobSpec, Task, cron, every, task
+from django_leasequeue import Concurrency, Dedup, JobSpec, Rate, Task, cron, every, task
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.hooks import EndedRun
 from django_leasequeue.managers import Dispatch
@@ -38,6 +38,14 @@ def bare(order_id: int, text: str = "") -> float:
 )
 def task_with_options(order_id: int) -> str:
     return ""
+
+
+@task(
+    concurrency=lambda order_id: [f"order:{order_id}"] if order_id else None,
+    rate=lambda order_id: Rate(f"order:{order_id}", 1, per=60),
+)
+def task_with_computed_limits(order_id: int) -> None:
+    Job.objects.all().change(concurrency="key", rate=[])
 
 
 @task(max_attempts=2)

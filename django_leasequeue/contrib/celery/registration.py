@@ -98,11 +98,16 @@ def _convert_options(celery_task: Any) -> dict[str, Any]:
     if uses_job_backend(celery_task.app):
         options["retention"] = {"succeeded": JobBackend.get_retention(celery_task.app)}
     options |= get_own_options(celery_task)
-    key = celery_task.name.replace("{", "{{").replace("}", "}}")
-    if rates := add_rate_limit(celery_task, key, options.get("rate")):
-        options["rate"] = rates
-    if callable(options.get("dedup")):
-        options["dedup"] = _with_real_arguments(options["dedup"])
+    if callable(rate := options.get("rate")):
+        options["rate"] = lambda *args, **kwargs: add_rate_limit(
+            celery_task, celery_task.name, rate(*args, **kwargs)
+        )
+    else:
+        key = celery_task.name.replace("{", "{{").replace("}", "}}")
+        options["rate"] = add_rate_limit(celery_task, key, rate)
+    for name in ("dedup", "concurrency", "rate"):
+        if callable(options.get(name)):
+            options[name] = _with_real_arguments(options[name])
     if "redact" in options:
         options["redact"] = _redact_body_too(options["redact"])
     return options

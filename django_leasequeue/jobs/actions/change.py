@@ -14,6 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
@@ -23,9 +24,13 @@ from django.db.models.functions import Least
 from django_leasequeue import db, typed_json
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
+    ConcurrencyOption,
     Limit,
+    RateOption,
     get_job_limits,
     limits_to_column_values,
+    normalize_concurrency_option,
+    normalize_rate_option,
     slots,
 )
 from django_leasequeue.db import routing
@@ -34,6 +39,8 @@ from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions.current_limits import (
     get_declared_limits,
+    get_overridden_options,
+    replace_option,
     replace_queue_limits,
     update_limits,
 )
@@ -52,7 +59,7 @@ from django_leasequeue.jobs.rows.batching import (
 from django_leasequeue.shares.due_times import DUE_AT, get_due_time
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
-from django_leasequeue.tasks import registry
+from django_leasequeue.tasks import key_warnings, registry
 from django_leasequeue.tasks.job_spec import (
     JobSpec,
     PreparedJob,
@@ -62,7 +69,6 @@ from django_leasequeue.tasks.job_spec import (
 )
 from django_leasequeue.tasks.options import check_priority
 from django_leasequeue.tasks.tracebacks import safe_str
-from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.utils.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.utils.validation import check_integer, check_queue_name
 
@@ -149,6 +155,8 @@ class ChangeKeywords(TypedDict, total=False):
     kwargs: Mapping[str, Any] | None
     max_attempts: int | None
     limits: Literal["update", "reset"] | None
+    concurrency: ConcurrencyOption | None
+    rate: RateOption | None
 
 
 class ChangeRequest:
@@ -168,10 +176,21 @@ class ChangeRequest:
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
         limits: Literal["update", "reset"] | None = None,
+        concurrency: ConcurrencyOption | None = None,
+        rate: RateOption | None = None,
     ) -> None:
         if limits not in (None, "update", "reset"):
             raise ValueError(f"limits must be 'update' or 'reset', not {limits!r}.")
         self.limits = limits
+        self._given_limits_by_option: dict[str, list[Limit]] = {}
+        if concurrency is not None:
+            keys = normalize_concurrency_option(concurrency)
+            self._given_limits_by_option["concurrency"] = [
+                *map(Limit.from_option, keys)
+            ]
+        if rate is not None:
+            rates = normalize_rate_option(rate)
+            self._given_limits_by_option["rate"] = [*map(Limit.from_option, rates)]
         # The new column values that are the same for every job.
         self._shared_column_values: dict[str, Any] = {}
         if priority is not None:
@@ -191,10 +210,14 @@ class ChangeRequest:
         self._args, self._kwargs = args, kwargs
         # Caches the job that a dispatch with the new arguments would store, keyed by task name.
         self._prepared_job_by_task: dict[str, PreparedJob] = {}
+        # Cache the tasks' limits for the new arguments and for the stored ones.
+        self._new_limits_by_task: dict[str, list[Limit]] = {}
+        self._old_limits_by_digest: dict[bytes, list[Limit] | None] = {}
         if not (
             self._shared_column_values
             or self.changes_arguments
             or limits
+            or self._given_limits_by_option
             or delay is not None
         ):
             raise TypeError(
@@ -203,7 +226,7 @@ class ChangeRequest:
             )
 
     def validate_against_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
-        """Validate the new arguments and queue against the task of each pending job in `ids`."""
+        """Validate the new values against the task of each pending job in `ids`."""
         if "queue" in self._shared_column_values:
             routing.check_queue_database([self._shared_column_values["queue"]], rows.db)
         # Moving a job to another queue can change its timeout, because queues can set a
@@ -212,7 +235,13 @@ class ChangeRequest:
         queue = (
             None if db.has_row_locks(rows) else self._shared_column_values.get("queue")
         )
-        if not (self.changes_arguments or queue):
+        templates = [
+            limit.key
+            for given in self._given_limits_by_option.values()
+            for limit in given
+            if "{" in limit.key
+        ]
+        if not (self.changes_arguments or self.limits or queue or templates):
             return
         for pending in filter_in_batches(rows, ids, status=Status.PENDING):
             for task, timeout in pending.values_list("task", "timeout").distinct():
@@ -220,6 +249,20 @@ class ChangeRequest:
                     self._prepare_job(task)
                 if queue:
                     _check_queue_change_on_sqlite(task, queue, timeout)
+                if (options := registry.find(task)) is None:
+                    continue
+                for key in templates:
+                    key_warnings.warn_about_placeholders(options, key, "")
+                if options.computed_limit_options and (
+                    self.changes_arguments or self.limits
+                ):
+                    self._call_limit_functions(pending.filter(task=task))
+
+    def _call_limit_functions(self, jobs: QuerySet[Job]) -> None:
+        """Cache the results of a task's functions before any job is locked or written."""
+        columns: Any = jobs.values_list("pk", "task", *_ARGUMENT_COLUMNS, named=True)
+        for job in columns:
+            self._get_limits_for_old_arguments(job)
 
     def get_lost_arguments_warning(
         self, rows: QuerySet[Job], ids: Iterable[int]
@@ -277,16 +320,19 @@ class ChangeRequest:
             new |= self._build_argument_columns(job)
             limits = self._recompute_limits(job)
         if self.limits:
-            arguments = (
-                new.get(name, getattr(job, name)) for name in _ARGUMENT_COLUMNS
+            declared = (
+                self._new_limits_by_task[job.task]
+                if self.changes_arguments
+                else self._get_limits_for_old_arguments(job)
             )
-            declared = get_declared_limits(job.task, *arguments)
             is_reset = self.limits == "reset" and declared is not None
             limits = update_limits(
                 [] if is_reset else limits, declared or [], job.queue
             )
         if "queue" in new:
             limits = replace_queue_limits(limits, job.queue, new["queue"])
+        for option, given in self._given_limits_by_option.items():
+            limits = replace_option(limits, option, given, new.get("queue", job.queue))
         if limits != get_job_limits(job):
             new |= limits_to_column_values(limits)
         # Compare by repr(), because True == 1 although they are different arguments.
@@ -310,7 +356,9 @@ class ChangeRequest:
         prepared = self._prepare_job(job.task)
         new = {name: prepared.values[name] for name in _ARGUMENT_COLUMNS}
         try:
-            before = prepare_job(JobSpec(job.task, job.args, job.kwargs), warn=False)
+            # Leave the limits out, so that their functions aren't called under the lock.
+            spec = JobSpec(job.task, job.args, job.kwargs, concurrency=[], rate=[])
+            before = prepare_job(spec, warn=False)
         except Exception:
             # The old dedup id can't be recomputed: the task's code has changed since
             # the dispatch, or its dedup function raised an exception.
@@ -327,20 +375,17 @@ class ChangeRequest:
 
     def _recompute_limits(self, job: _PendingJobRow) -> list[Limit]:
         """Return the job's limits, with the task's limits recomputed for the new arguments."""
-        task, new_values = (
-            registry.resolve(job.task),
-            self._prepare_job(job.task).values,
-        )
-        try:
-            before = task.get_limits_for_args(
-                *rebuild_arguments(task, job.args, job.kwargs)
-            )
-        # The task's code has changed since the job was dispatched.
-        except (TypeError, ValueError):
-            return get_job_limits(job)
-        after = task.get_limits_for_args(
-            *rebuild_arguments(task, new_values["args"], new_values["kwargs"])
-        )
+        limits, before = get_job_limits(job), self._get_limits_for_old_arguments(job)
+        if before is None:
+            return limits
+        after = self._new_limits_by_task[job.task]
+        # A function may return any number of limits, so replace them all or none.
+        for option in registry.get(job.task).computed_limit_options:
+            if option not in get_overridden_options(limits, before, job.queue):
+                computed = [limit for limit in after if limit.option == option]
+                limits = replace_option(limits, option, computed, job.queue)
+            before = [limit for limit in before if limit.option != option]
+            after = [limit for limit in after if limit.option != option]
         # Map the key of each old limit to the limits that replace it. There can be
         # several, because two limits can have the same key with the old arguments but
         # different keys with the new ones.
@@ -352,16 +397,35 @@ class ChangeRequest:
         # it was dispatched.
         return [
             old if new.waiting_line_id == old.waiting_line_id else new
-            for old in get_job_limits(job)
+            for old in limits
             for new in replacements.get(old.waiting_line_id, [old])
         ]
+
+    def _get_limits_for_old_arguments(self, job: _PendingJobRow) -> list[Limit] | None:
+        """Return the task's limits for a job's stored arguments, or None if they are unknown."""
+        key = blake2b(repr((job.task, job.args, job.kwargs)).encode()).digest()
+        if key not in self._old_limits_by_digest:
+            try:
+                limits = get_declared_limits(job.task, job.args, job.kwargs)
+            except Exception as error:
+                if isinstance(error, Error) or not self.changes_arguments:
+                    error.add_note(f"In computing the limits of job {job.pk}.")
+                    raise
+                limits = None  # The new arguments may be the cure for this error.
+            self._old_limits_by_digest[key] = limits
+        return self._old_limits_by_digest[key]
 
     def _prepare_job(self, task: str) -> PreparedJob:
         """Return the job that dispatching `task` with the new arguments would store."""
         if task not in self._prepared_job_by_task:
-            self._prepared_job_by_task[task] = prepare_job(
+            prepared = prepare_job(
                 JobSpec(task, () if self._args is None else self._args, self._kwargs)
             )
+            args, kwargs = (prepared.values[name] for name in _ARGUMENT_COLUMNS)
+            self._new_limits_by_task[task] = (
+                get_declared_limits(task, args, kwargs) or []
+            )
+            self._prepared_job_by_task[task] = prepared
         return self._prepared_job_by_task[task]
 
 
@@ -412,12 +476,16 @@ def get_change_error(
         if not let_expire:
             request.validate_due_times(rows, ids)
     except (TypeError, ValueError, LeaseQueueError) as error:
-        return safe_str(error)
+        return _describe_error(error)
     except Error:
         raise
-    except Exception as error:  # A task's dedup function may raise any exception.
-        return f"{type(error).__name__}: {safe_str(error)}"
+    except Exception as error:  # A task's functions may raise any exception.
+        return f"{type(error).__name__}: {_describe_error(error)}"
     return None
+
+
+def _describe_error(error: Exception) -> str:
+    return "\n".join([safe_str(error), *getattr(error, "__notes__", ())])
 
 
 def change(

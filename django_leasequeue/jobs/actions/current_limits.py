@@ -17,14 +17,21 @@ from django_leasequeue.tasks.values.arguments import rebuild_arguments
 
 
 def get_declared_limits(name: str, args: Any, kwargs: Any) -> list[Limit] | None:
-    """Return a task's limits, or None if the task is unknown or rejects the arguments."""
+    """Return a task's limits, or None if the task is unknown or rejects the arguments.
+
+    The errors of a `concurrency` or `rate` function propagate.
+    """
     task = registry.find(name)
     if task is None or not isinstance(args, list) or not isinstance(kwargs, dict):
         return None
     try:
-        return task.get_limits_for_args(*rebuild_arguments(task, args, kwargs))
+        args, kwargs = rebuild_arguments(task, args, kwargs)
+        if not task.computed_limit_options:
+            return task.get_limits_for_args(args, kwargs)
+        task.bind(args, kwargs)
     except (TypeError, ValueError):
         return None
+    return task.get_limits_for_args(args, kwargs)
 
 
 def update_limits(
@@ -44,19 +51,38 @@ def update_limits(
 
 def has_outdated_limits(stored: list[Limit], declared: list[Limit], queue: str) -> bool:
     """Return whether a job lacks a limit, other than one that using() has overridden."""
-    overridden = {
-        limit.per is None
+    overridden = get_overridden_options(stored, declared, queue)
+    expected = [limit for limit in declared if limit.option not in overridden]
+    updated = update_limits(stored, expected, queue)
+    return limits_to_column_values(updated) != limits_to_column_values(stored)
+
+
+def get_overridden_options(
+    stored: list[Limit], declared: list[Limit], queue: str
+) -> set[str]:
+    """Return the options for which a job has a key that neither its task nor its queue has."""
+    return {
+        limit.option
         for limit in _get_undeclared_limits(stored, declared)
         if limit.key != get_queue_limit_key(queue)
     }
-    expected = [limit for limit in declared if (limit.per is None) not in overridden]
-    updated = update_limits(stored, expected, queue)
-    return limits_to_column_values(updated) != limits_to_column_values(stored)
 
 
 def _get_undeclared_limits(stored: list[Limit], declared: list[Limit]) -> list[Limit]:
     keys = {(limit.key, limit.per is None) for limit in declared}
     return [limit for limit in stored if (limit.key, limit.per is None) not in keys]
+
+
+def replace_option(
+    limits: list[Limit], option: str, new: list[Limit], queue: str
+) -> list[Limit]:
+    """Return a job's limits as if it had been dispatched with `new` for this option."""
+    kept = [limit for limit in limits if limit.option != option]
+    if option == "rate":
+        return [*kept, *new, *conf.rates(queue)]
+    if not new and (limit := conf.concurrency(queue)) is not None:
+        new = [Limit(get_queue_limit_key(queue), limit)]
+    return [*new, *kept]
 
 
 def replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit]:

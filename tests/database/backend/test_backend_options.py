@@ -113,6 +113,23 @@ def test_decorator_limit_keys_are_format_strings(module):
     ]
 
 
+@requires_decorator_options
+def test_limit_functions_in_the_decorator_and_in_using(work):
+    django_task = task(
+        concurrency=lambda number: f"of:{number}",
+        rate=lambda number: Rate("api", number, per=60),
+    )(work)
+    assert Job.objects.get(pk=django_task.using(priority=1).enqueue(7).id).limits == [
+        {"key": "of:7", "limit": 1},
+        {"key": "api", "limit": 7, "per": 60},
+    ]
+    other = django_task.using(
+        concurrency=lambda number: f"other:{number}", rate=lambda number: None
+    )
+    job = Job.objects.get(pk=other.enqueue(7).id)
+    assert (job.concurrency_key, job.limits) == ("other:7", None)
+
+
 def test_using_limit_keys_are_not_formatted(work):
     django_task = task(work).using(rate=Rate("{who}", 5, per=60))
     job = Job.objects.get(pk=django_task.enqueue().id)

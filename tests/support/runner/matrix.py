@@ -86,6 +86,7 @@ SQL_TESTS = _test_paths(
     "db/snapshots/slow_locks",
     "fields",
     "jobs/actions/cancel",
+    "jobs/actions/change_limits",
     "jobs/actions/current_limits",
     "jobs/actions/remove",
     "jobs/actions/remove_prune",

@@ -26,6 +26,7 @@ from tests.support.job_rows import (
     locked,
     pause_during_claim,
     row,
+    temporary_task,
 )
 from tests.tasks import add
 
@@ -103,6 +104,35 @@ def test_limit_update_succeeds_although_a_job_starts_meanwhile(settings, place):
         command.result()
     assert Job.objects.running().get().limits is None
     assert len(claim()) == 1
+
+
+def test_limit_function_is_called_before_the_job_is_locked():
+    def get_key(a, b):
+        if Job.objects.exists():
+            with in_thread(claim) as worker:
+                assert len(worker.result()) == 1
+        return f"key:{a}"
+
+    with temporary_task(lambda a, b: None, name="keyed", concurrency=get_key) as task:
+        job = task.dispatch(1, 2).job
+        assert change(job, limits="update") == {"not_waiting": {job.pk}}
+
+
+def test_limit_update_uses_arguments_that_were_replaced_meanwhile():
+    with temporary_task(
+        lambda a: None, name="keyed", concurrency=lambda a: f"key:{a}"
+    ) as task:
+        replace = task.using(dedup=Dedup("k", replace=True), concurrency="own")
+        job = replace.dispatch(1).job
+        with (
+            paused(change_module, "write_with_retries") as pause,
+            in_thread(lambda: change(job, limits="reset")) as changer,
+        ):
+            pause.wait()
+            replace.dispatch(2)
+            pause.resume()
+            assert changer.result() == {"changed": {job.pk}}
+    assert row(job)["concurrency_key"] == "key:2"
 
 
 @requires_row_locks
