@@ -17,6 +17,8 @@ from uuid import UUID
 
 if TYPE_CHECKING or find_spec("resource"):  # Windows has no such module.
     import resource
+else:
+    resource = None  # prlimit() then raises AttributeError, as it does on macOS.
 
 _RLIMIT_LOCKS = 10  # The resource module has no name for it.
 
