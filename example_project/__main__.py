@@ -6,6 +6,8 @@ runserver`.
 """
 
 import os
+import signal
+import subprocess
 import sys
 
 from example_project import bootstrap
@@ -24,7 +26,13 @@ def main(arguments):
         sys.exit(str(error))
     manage = bootstrap.ROOT / "example_project" / "manage.py"
     sys.stdout.flush()
-    os.execv(python, [str(python), str(manage), *(arguments or ["demo"])])
+    command = [str(python), str(manage), *(arguments or ["demo"])]
+    if sys.platform == "win32":
+        # There, execv() returns to the prompt at once, and splits arguments at spaces.
+        # The command receives Ctrl-C too, so wait for its exit.
+        signal.signal(signal.SIGINT, lambda number, frame: None)
+        sys.exit(subprocess.call(command))
+    os.execv(python, command)
 
 
 if __name__ == "__main__":

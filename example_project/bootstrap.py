@@ -51,7 +51,7 @@ def virtual_environment(name, *requirements, python=sys.executable):
     requirements change. Raise CannotInstall on failure.
     """
     directory = VENV_DIR / name
-    program = directory / "bin" / "python"
+    program = directory / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
     if is_up_to_date(name, *requirements, python=python):
         return program
     shutil.rmtree(directory, ignore_errors=True)
@@ -139,7 +139,7 @@ def _create_venv(directory, python):
 def _fingerprint(python, requirements):
     version = output([python, "-c", "import sys; print(sys.version, sys.prefix)"])
     files = [ROOT / "pyproject.toml", *filter(os.path.isfile, requirements)]
-    texts = [Path(file).read_text() for file in files]
+    texts = [Path(file).read_text(encoding="utf-8") for file in files]
     parts = [version, *requirements, str(ROOT), *texts]
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()
 

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from django.db.models import F, Sum
+from shop.demo.processes import IS_WINDOWS
 from shop.models import Order, Product, SalesReport, Stocktake, WholesaleOrder
 
 from django_leasequeue.models import Job
@@ -15,6 +16,7 @@ PAYMENT_REPORTS = 4
 # wholesale order add three.
 JOBS = 2 * ORDERS + 3
 SKIPPED = ORDERS * PAYMENT_REPORTS
+KILLS = 0 if IS_WINDOWS else 1
 
 
 class Figure(NamedTuple):
@@ -50,7 +52,7 @@ def collect_figures():
         Figure(
             "run",
             attempts + recovered,
-            JOBS + 2 + 1,
+            JOBS + 2 + KILLS,
             "calls of a task, except those that ended in a wait or sleep",
         ),
         Figure(
@@ -59,7 +61,7 @@ def collect_figures():
             2,
             "of these: the report, until it had its exchange rates",
         ),
-        Figure("recovered", recovered, 1, "of these: the stocktake, after SIGKILL"),
+        Figure("recovered", recovered, KILLS, "of these: the stocktake, after SIGKILL"),
         Figure("succeeded", succeeded.count(), JOBS, "jobs"),
         Figure("failed", created - succeeded.count(), 0, "jobs"),
     ]
@@ -92,7 +94,7 @@ def find_inconsistencies(stock):
     report, stocktake = SalesReport.objects.get(), Stocktake.objects.get()
     if report.tries != 3 or not report.text:
         yield f"the report was tried {report.tries} times and says {report.text!r}"
-    if stocktake.tries != 2 or stocktake.counted != stocktake.shelves:
+    if stocktake.tries != 1 + KILLS or stocktake.counted != stocktake.shelves:
         yield (
             f"{stocktake.counted} of {stocktake.shelves} shelves were counted, "
             f"in {stocktake.tries} runs"

@@ -12,6 +12,7 @@ from django.core.management import CommandError
 
 # The timeout is long enough for a slow machine, but keeps the demo from hanging forever.
 TIMEOUT_SECONDS = 120
+IS_WINDOWS = sys.platform == "win32"
 
 
 def wait_for(condition, description):
@@ -40,6 +41,7 @@ def worker(*options, log):
         env={**os.environ, "SHOP_LOG": str(log)},
         # In its own session the worker doesn't get Ctrl-C, so the demo can stop it cleanly.
         start_new_session=True,
+        creationflags=subprocess.CREATE_NEW_PROCESS_GROUP if IS_WINDOWS else 0,
     )
     try:
         yield Worker(" ".join(command), process, log)
@@ -49,8 +51,9 @@ def worker(*options, log):
             with suppress(subprocess.TimeoutExpired):
                 process.wait(5)
         # Kill any remaining children. The process group contains only this worker.
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        if not IS_WINDOWS:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
         # Ctrl-C can leave a lock of Popen.poll() held, and wait() would then never return.
         with suppress(subprocess.TimeoutExpired):
             process.wait(5)
@@ -75,15 +78,16 @@ class Worker:
     def stop(self):
         """Send SIGTERM, as a deployment would, and wait for the worker to exit."""
         self._process.terminate()
-        self.wait_for_exit()
+        # Windows has no SIGTERM, so terminate() ends the idle worker with exit code 1.
+        self.wait_for_exit(expected_code=1 if IS_WINDOWS else 0)
 
-    def wait_for_exit(self):
-        """Wait for the worker to exit, and check that its exit code is 0."""
+    def wait_for_exit(self, expected_code=0):
+        """Wait for the worker to exit, and check its exit code."""
         try:
             code = self._process.wait(TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             raise self._error(f"did not end within {TIMEOUT_SECONDS} s") from None
-        if code != 0:
+        if code != expected_code:
             raise self._error(f"ended with exit code {code}")
 
     def _error(self, description):
@@ -99,7 +103,9 @@ def exit_on_signals():
     def exit_handler(number, frame):
         sys.exit(128 + number)
 
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    if not IS_WINDOWS:
+        numbers.append(signal.SIGHUP)
     previous_handlers = {
         number: signal.signal(number, exit_handler) for number in numbers
     }

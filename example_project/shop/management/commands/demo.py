@@ -20,7 +20,7 @@ from shop.demo.figures import (
     collect_figures,
     find_inconsistencies,
 )
-from shop.demo.processes import exit_on_signals, wait_for, worker
+from shop.demo.processes import IS_WINDOWS, exit_on_signals, wait_for, worker
 from shop.models import Order, Product, SalesReport, Stocktake, WholesaleOrder
 from shop.orders import (
     CardDeclined,
@@ -96,6 +96,10 @@ class Command(BaseCommand):
 
     def kill_worker_during_job(self):
         self.write_heading("3", "A worker is killed in the middle of a job")
+        if IS_WINDOWS:
+            self.write_line("Skipped on Windows, where a worker has no supervisor.")
+            take_stock.dispatch(Stocktake.objects.create().pk)
+            return
         stocktake = Stocktake.objects.create(blocked_after=KILL_AFTER_SHELVES)
         job = take_stock.dispatch(stocktake.pk).job
         with worker("--queues", "stocktake", log=self.log) as running:
@@ -220,5 +224,5 @@ def is_finished(job):
 
 def display_path(path):
     """Return the path relative to the working directory if it is inside it, else unchanged."""
-    relative = os.path.relpath(path)
-    return str(path) if relative.startswith("..") else relative
+    path, directory = Path(path), Path.cwd()
+    return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
