@@ -102,6 +102,8 @@ def handle_stop_signals(
 
 # The reasons for which a worker stops by itself, with --drain or --for.
 NOTHING_IS_DUE, TIME_IS_UP = "nothing is due", "its time is up"
+# The reason for which a worker without a supervisor stops, with --reload.
+CODE_HAS_CHANGED = "the code has changed"
 
 
 class StopLevel(IntEnum):

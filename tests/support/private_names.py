@@ -195,6 +195,9 @@ NAMES_BY_TEST = {
         """iter_all_python_module_files module_has_submodule get_commands find_commands
         get_resolver url_patterns""",
     ),
+    "test_autoreloader_repeats_the_command_after_exit_code_3": at(
+        "worker/autoreloader.py", "DJANGO_AUTORELOAD_ENV restart_with_reloader"
+    ),
     "test_command_line_enters_through_run_from_argv": at(
         "management/", "run_from_argv OutputWrapper"
     ),

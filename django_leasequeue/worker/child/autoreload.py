@@ -3,7 +3,7 @@
 import importlib
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -21,11 +21,14 @@ class FileWatcher(BackgroundThread):
 
     `error` is the exception that prevented the code from loading, if any. The files in
     its traceback are watched too. If it was caused by a missing module, the appearance
-    of that module counts as a change.
+    of that module counts as a change. `files` are further files to watch.
     """
 
     def __init__(
-        self, on_change: Callable[[str], object], error: BaseException | None = None
+        self,
+        on_change: Callable[[str], object],
+        error: BaseException | None = None,
+        files: Iterable[Path] = (),
     ) -> None:
         super().__init__("leasequeue-reload")
         self._on_file_changed = on_change
@@ -33,7 +36,7 @@ class FileWatcher(BackgroundThread):
         # Also watch files that aren't in sys.modules: manage.py and files that failed to import.
         self._unimported_files = {
             Path(file) for file in (sys.argv[0], *_iter_traceback_files(error))
-        }
+        }.union(files)
         self._missing_modules = [
             name
             for name in _iter_missing_module_names(error)

@@ -36,7 +36,7 @@ from django.core.management.base import OutputWrapper
 from django.dispatch import Signal
 from django.urls import get_resolver
 from django.utils import dateformat, formats, translation
-from django.utils.autoreload import iter_all_python_module_files
+from django.utils.autoreload import iter_all_python_module_files, restart_with_reloader
 from django.utils.functional import Promise
 from django.utils.module_loading import module_has_submodule
 from django.utils.text import Truncator, capfirst
@@ -48,6 +48,7 @@ from django_leasequeue.private_api.task_results import (
     RETURN_VALUE_FIELD_NAME,
     check_result_fields,
 )
+from django_leasequeue.worker import autoreloader
 from tests import urls
 from tests.support.helpers import eventually
 from tests.support.tasks_framework import PACKAGE, TaskResult, task, task_backends
@@ -152,6 +153,19 @@ def test_modules_commands_and_urls_are_discovered():
     )
     assert get_commands()["runjobs"] == "django_leasequeue"
     assert get_resolver().url_patterns is urls.urlpatterns
+
+
+def test_autoreloader_repeats_the_command_after_exit_code_3(monkeypatch):
+    exit_codes = [autoreloader.RESTART_EXIT_CODE, 1]
+
+    def run(command, env, **kwargs):
+        with mock.patch.dict("os.environ", env):
+            assert autoreloader.is_started_by_autoreloader()
+        return mock.Mock(returncode=exit_codes.pop(0))
+
+    monkeypatch.setattr("subprocess.run", run)
+    assert restart_with_reloader() == 1
+    assert not autoreloader.is_started_by_autoreloader()
 
 
 def test_command_line_enters_through_run_from_argv():
