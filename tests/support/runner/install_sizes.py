@@ -12,6 +12,7 @@ SYSTEM_MEGABYTES = {
     "pgbouncer": 80,
     "postgres": 340,
     "python3-venv": 5,
+    "wine": 1200,  # Includes a private Python for Windows.
 }
 PRIVATE_MEGABYTES = {
     "galera": 5,

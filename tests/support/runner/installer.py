@@ -14,6 +14,7 @@ from tests.support.databases.server_programs import (
 from tests.support.runner import (
     matrix,
     system_packages,
+    wine,
 )
 from tests.support.runner.matrix import (
     DJANGO_BY_PYTHON,
@@ -172,6 +173,11 @@ class Installer:
             tools["pgbouncer"] = system_packages.ensure_pgbouncer
         if "sqlite" in options.db and options.checks and not options.chosen:
             tools["chromium"] = system_packages.ensure_browser
+        if "sqlite" in options.db and (
+            (options.matrix and not options.chosen)
+            or any(matrix.WINE_TESTS in path for path in options.chosen)
+        ):
+            tools["wine"] = wine.ensure_wine
         return tools
 
     def find_tools(self):

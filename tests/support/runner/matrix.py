@@ -70,6 +70,8 @@ FUNCTION_TESTS = "tests/functions"
 CHECKS_ONLY_PARTS = {"browser", "projects", RELEASED_PART}
 # Smoke tests that check that the benchmarks still run.
 BENCHMARK_TESTS = "tests/crash/test_benchmarks.py"
+# Slow tests of a Python for Windows. Wine is installed for --matrix, or if this file is named.
+WINE_TESTS = "tests/crash/test_wine.py"
 # Tests of SQL that this package writes itself, or that it modifies after Django generates it.
 SQL_TESTS = _test_paths(
     "database",

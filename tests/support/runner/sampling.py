@@ -83,6 +83,7 @@ LONG_TRIALS = [
     "crash/test_group_replication.py",
     "crash/test_long_work.py::test_memory_stays_flat",
     "crash/test_other_apps.py",
+    "crash/test_wine.py",
 ]
 
 

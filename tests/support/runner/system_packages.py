@@ -208,23 +208,24 @@ def _install_server(name):
         raise CannotInstall("it can't be installed from here")
 
 
-def install_from_conda(package, directory):
+def install_from_conda(package, directory, *options):
     """Install a conda-forge package into `directory`, or raise CannotInstall."""
     if not shutil.which("micromamba"):
         raise CannotInstall(f"micromamba is needed to install {package}")
     print(f"Installing {package} into a private folder ...", flush=True)
     directory.parent.mkdir(parents=True, exist_ok=True)
     arguments = ["create", "-y", "-q", "-p", directory, "-c", "conda-forge", package]
-    _run_script("micromamba", *arguments)
+    run_script("micromamba", *arguments, *options)
 
 
 def _unpack(script, *arguments):
     arguments[-1].parent.mkdir(parents=True, exist_ok=True)
     with bootstrap.APT_LOCK:
-        _run_script(script, *arguments)
+        run_script(script, *arguments)
 
 
-def _run_script(*command):
+def run_script(*command):
+    """Run a command with its output hidden. Raise CannotInstall if it fails."""
     process = subprocess.run(
         command, capture_output=True, text=True, stdin=subprocess.DEVNULL
     )

@@ -12,7 +12,7 @@ from example_project import bootstrap
 from tests.__main__ import DATABASES, Session, parse
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.processes import ROOT
-from tests.support.runner import matrix, suite_runs, system_packages
+from tests.support.runner import matrix, suite_runs, system_packages, wine
 from tests.support.runner.system_packages import Interpreter
 
 
@@ -238,6 +238,31 @@ def test_installs_are_announced_first(
     total, *sizes = map(int, re.findall(r"(\d+) MB", output.replace(",", "")))
     assert total == sum(sizes) > 0
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "installs_wine"),
+    [
+        (["--matrix"], True),
+        (["--db=sqlite", "--", f"{matrix.WINE_TESTS}::test_demo"], True),
+        (["--matrix", "--db=mysql-9"], False),
+        (["--checks"], False),
+        (["--checks", "--sample=1"], False),
+    ],
+)
+def test_wine_is_installed_only_for_its_tests(arguments, installs_wine):
+    assert ("wine" in create_session(arguments).installer.get_tools()) == installs_wine
+
+
+@pytest.mark.parametrize("flags", [[], ["--require-all"]])
+def test_wine_tests_report_that_they_need_micromamba(flags, monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(wine, "PYTHON_DIR", tmp_path / "python")
+    monkeypatch.setattr(wine, "WHEEL_DIR", tmp_path / "wheels")
+    session = create_session([*flags, "--db=sqlite", "--", matrix.WINE_TESTS])
+    session.installer.find_tools()
+    [message] = session.failures if flags else session.skip_messages
+    assert "wine: micromamba is needed" in message
 
 
 def test_matrix_fails_for_a_test_that_every_run_skips(monkeypatch, tmp_path):
