@@ -184,8 +184,8 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report the task's schedules that would fail to create a job."""
     for rule in task.schedule:
         schedule = Schedule(name=rule.name, **rule.columns(task.name))
-        # Don't call functions for limits. They may query tables that `migrate` has yet to
-        # create, and this check would prevent that.
+        # Don't call the task's limit functions. They may query a table that doesn't exist
+        # yet, and the error would keep `migrate` from creating it.
         schedule.options = {
             name: [] for name in task.computed_limit_options
         } | schedule.options

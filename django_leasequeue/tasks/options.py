@@ -489,6 +489,14 @@ class TaskOptions:
         )
         return [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]
 
+    def get_fixed_limits_for_args(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> list[Limit]:
+        """Like get_limits_for_args(), but without the options that are functions."""
+        keys = self.concurrency_keys and self.get_concurrency_for_args(args, kwargs)
+        rates = self.rates and self.get_rates_for_args(args, kwargs)
+        return [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]
+
 
 class HasTaskOptions(Protocol):
     """The protocol for tasks: any object with an `options` attribute can be dispatched."""

@@ -14,7 +14,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
@@ -39,7 +38,6 @@ from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions.current_limits import (
     get_declared_limits,
-    get_overridden_options,
     replace_option,
     replace_queue_limits,
     update_limits,
@@ -69,6 +67,7 @@ from django_leasequeue.tasks.job_spec import (
 )
 from django_leasequeue.tasks.options import check_priority
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.utils.caller_warnings import describe_jobs, warn_at_caller
 from django_leasequeue.utils.validation import check_integer, check_queue_name
 
@@ -210,9 +209,6 @@ class ChangeRequest:
         self._args, self._kwargs = args, kwargs
         # Caches the job that a dispatch with the new arguments would store, keyed by task name.
         self._prepared_job_by_task: dict[str, PreparedJob] = {}
-        # Cache the tasks' limits for the new arguments and for the stored ones.
-        self._new_limits_by_task: dict[str, list[Limit]] = {}
-        self._old_limits_by_digest: dict[bytes, list[Limit] | None] = {}
         if not (
             self._shared_column_values
             or self.changes_arguments
@@ -241,7 +237,7 @@ class ChangeRequest:
             for limit in given
             if "{" in limit.key
         ]
-        if not (self.changes_arguments or self.limits or queue or templates):
+        if not (self.changes_arguments or queue or templates):
             return
         for pending in filter_in_batches(rows, ids, status=Status.PENDING):
             for task, timeout in pending.values_list("task", "timeout").distinct():
@@ -249,20 +245,9 @@ class ChangeRequest:
                     self._prepare_job(task)
                 if queue:
                     _check_queue_change_on_sqlite(task, queue, timeout)
-                if (options := registry.find(task)) is None:
-                    continue
-                for key in templates:
-                    key_warnings.warn_about_placeholders(options, key, "")
-                if options.computed_limit_options and (
-                    self.changes_arguments or self.limits
-                ):
-                    self._call_limit_functions(pending.filter(task=task))
-
-    def _call_limit_functions(self, jobs: QuerySet[Job]) -> None:
-        """Cache the results of a task's functions before any job is locked or written."""
-        columns: Any = jobs.values_list("pk", "task", *_ARGUMENT_COLUMNS, named=True)
-        for job in columns:
-            self._get_limits_for_old_arguments(job)
+                if options := registry.find(task):
+                    for key in templates:
+                        key_warnings.warn_about_placeholders(options, key, "")
 
     def get_lost_arguments_warning(
         self, rows: QuerySet[Job], ids: Iterable[int]
@@ -320,11 +305,7 @@ class ChangeRequest:
             new |= self._build_argument_columns(job)
             limits = self._recompute_limits(job)
         if self.limits:
-            declared = (
-                self._new_limits_by_task[job.task]
-                if self.changes_arguments
-                else self._get_limits_for_old_arguments(job)
-            )
+            declared = _get_declared_limits(job, new)
             is_reset = self.limits == "reset" and declared is not None
             limits = update_limits(
                 [] if is_reset else limits, declared or [], job.queue
@@ -356,7 +337,7 @@ class ChangeRequest:
         prepared = self._prepare_job(job.task)
         new = {name: prepared.values[name] for name in _ARGUMENT_COLUMNS}
         try:
-            # Leave the limits out, so that their functions aren't called under the lock.
+            # Leave the limits out, since their functions may fail for the old arguments.
             spec = JobSpec(job.task, job.args, job.kwargs, concurrency=[], rate=[])
             before = prepare_job(spec, warn=False)
         except Exception:
@@ -375,17 +356,27 @@ class ChangeRequest:
 
     def _recompute_limits(self, job: _PendingJobRow) -> list[Limit]:
         """Return the job's limits, with the task's limits recomputed for the new arguments."""
-        limits, before = get_job_limits(job), self._get_limits_for_old_arguments(job)
-        if before is None:
+        task, new_values = (
+            registry.resolve(job.task),
+            self._prepare_job(job.task).values,
+        )
+        limits = get_job_limits(job)
+        # A function's earlier result can't be told from a value passed to using(), so
+        # replace either.
+        for option in task.computed_limit_options:
+            declared = _get_declared_limits(job, new_values) or []
+            computed = [limit for limit in declared if limit.option == option]
+            limits = replace_option(limits, option, computed, job.queue)
+        try:
+            before = task.get_fixed_limits_for_args(
+                *rebuild_arguments(task, job.args, job.kwargs)
+            )
+        # The task's code has changed since the job was dispatched.
+        except (TypeError, ValueError):
             return limits
-        after = self._new_limits_by_task[job.task]
-        # A function may return any number of limits, so replace them all or none.
-        for option in registry.get(job.task).computed_limit_options:
-            if option not in get_overridden_options(limits, before, job.queue):
-                computed = [limit for limit in after if limit.option == option]
-                limits = replace_option(limits, option, computed, job.queue)
-            before = [limit for limit in before if limit.option != option]
-            after = [limit for limit in after if limit.option != option]
+        after = task.get_fixed_limits_for_args(
+            *rebuild_arguments(task, new_values["args"], new_values["kwargs"])
+        )
         # Map the key of each old limit to the limits that replace it. There can be
         # several, because two limits can have the same key with the old arguments but
         # different keys with the new ones.
@@ -401,32 +392,25 @@ class ChangeRequest:
             for new in replacements.get(old.waiting_line_id, [old])
         ]
 
-    def _get_limits_for_old_arguments(self, job: _PendingJobRow) -> list[Limit] | None:
-        """Return the task's limits for a job's stored arguments, or None if they are unknown."""
-        key = blake2b(repr((job.task, job.args, job.kwargs)).encode()).digest()
-        if key not in self._old_limits_by_digest:
-            try:
-                limits = get_declared_limits(job.task, job.args, job.kwargs)
-            except Exception as error:
-                if isinstance(error, Error) or not self.changes_arguments:
-                    error.add_note(f"In computing the limits of job {job.pk}.")
-                    raise
-                limits = None  # The new arguments may be the cure for this error.
-            self._old_limits_by_digest[key] = limits
-        return self._old_limits_by_digest[key]
-
     def _prepare_job(self, task: str) -> PreparedJob:
         """Return the job that dispatching `task` with the new arguments would store."""
         if task not in self._prepared_job_by_task:
-            prepared = prepare_job(
+            self._prepared_job_by_task[task] = prepare_job(
                 JobSpec(task, () if self._args is None else self._args, self._kwargs)
             )
-            args, kwargs = (prepared.values[name] for name in _ARGUMENT_COLUMNS)
-            self._new_limits_by_task[task] = (
-                get_declared_limits(task, args, kwargs) or []
-            )
-            self._prepared_job_by_task[task] = prepared
         return self._prepared_job_by_task[task]
+
+
+def _get_declared_limits(
+    job: _PendingJobRow, new: Mapping[str, Any]
+) -> list[Limit] | None:
+    """Return the task's limits for the arguments in `new`, or else for the job's own."""
+    arguments = (new.get(name, getattr(job, name)) for name in _ARGUMENT_COLUMNS)
+    try:
+        return get_declared_limits(job.task, *arguments)
+    except Exception as error:
+        error.add_note(f"Raised while computing the limits of job {job.pk}.")
+        raise
 
 
 def _get_argument_names(task: str, values: object) -> set[str | int]:
@@ -476,16 +460,12 @@ def get_change_error(
         if not let_expire:
             request.validate_due_times(rows, ids)
     except (TypeError, ValueError, LeaseQueueError) as error:
-        return _describe_error(error)
+        return safe_str(error)
     except Error:
         raise
     except Exception as error:  # A task's functions may raise any exception.
-        return f"{type(error).__name__}: {_describe_error(error)}"
+        return f"{type(error).__name__}: {safe_str(error)}"
     return None
-
-
-def _describe_error(error: Exception) -> str:
-    return "\n".join([safe_str(error), *getattr(error, "__notes__", ())])
 
 
 def change(

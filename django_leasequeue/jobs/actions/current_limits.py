@@ -51,21 +51,14 @@ def update_limits(
 
 def has_outdated_limits(stored: list[Limit], declared: list[Limit], queue: str) -> bool:
     """Return whether a job lacks a limit, other than one that using() has overridden."""
-    overridden = get_overridden_options(stored, declared, queue)
-    expected = [limit for limit in declared if limit.option not in overridden]
-    updated = update_limits(stored, expected, queue)
-    return limits_to_column_values(updated) != limits_to_column_values(stored)
-
-
-def get_overridden_options(
-    stored: list[Limit], declared: list[Limit], queue: str
-) -> set[str]:
-    """Return the options for which a job has a key that neither its task nor its queue has."""
-    return {
+    overridden = {
         limit.option
         for limit in _get_undeclared_limits(stored, declared)
         if limit.key != get_queue_limit_key(queue)
     }
+    expected = [limit for limit in declared if limit.option not in overridden]
+    updated = update_limits(stored, expected, queue)
+    return limits_to_column_values(updated) != limits_to_column_values(stored)
 
 
 def _get_undeclared_limits(stored: list[Limit], declared: list[Limit]) -> list[Limit]:

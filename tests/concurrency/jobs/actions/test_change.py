@@ -106,18 +106,6 @@ def test_limit_update_succeeds_although_a_job_starts_meanwhile(settings, place):
     assert len(claim()) == 1
 
 
-def test_limit_function_is_called_before_the_job_is_locked():
-    def get_key(a, b):
-        if Job.objects.exists():
-            with in_thread(claim) as worker:
-                assert len(worker.result()) == 1
-        return f"key:{a}"
-
-    with temporary_task(lambda a, b: None, name="keyed", concurrency=get_key) as task:
-        job = task.dispatch(1, 2).job
-        assert change(job, limits="update") == {"not_waiting": {job.pk}}
-
-
 def test_limit_update_uses_arguments_that_were_replaced_meanwhile():
     with temporary_task(
         lambda a: None, name="keyed", concurrency=lambda a: f"key:{a}"

@@ -8,16 +8,14 @@ from unittest import mock
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
-from django.core.management import CommandError, call_command
-from django.db import OperationalError, transaction
+from django.core.management import call_command
+from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate, every
 from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.checks.tasks import check_schedules
 from django_leasequeue.concurrency import Limit, get_job_limits
 from django_leasequeue.exceptions import LeaseQueueWarning
-from django_leasequeue.jobs.actions import change as change_module
-from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import NOT_BLOCKED_STATES
@@ -241,8 +239,7 @@ def test_reset_applies_a_plan_without_a_limit(option):
 
 
 @pytest.mark.parametrize("error", [TypeError, ValueError, KeyError])
-def test_error_of_a_function_names_the_job_and_changes_nothing(monkeypatch, error):
-    monkeypatch.setattr(batching, "BATCH_SIZE", 1)
+def test_error_of_a_function_names_the_job_and_undoes_its_batch(error):
     function = mock.Mock(return_value="old")
 
     def fail_for_second(customer):
@@ -255,7 +252,7 @@ def test_error_of_a_function_names_the_job_and_changes_nothing(monkeypatch, erro
         function.side_effect = fail_for_second
         with pytest.raises(error, match=f"(?s)No plan.*job {broken.pk}"):
             Job.objects.all().change(limits="reset")
-        with pytest.raises(CommandError, match=f"(?s)No plan.*job {broken.pk}"):
+        with pytest.raises(error, match=f"(?s)No plan.*job {broken.pk}"):
             call_command("jobs", "change", "--queue=default", "--limits=reset", "--yes")
         assert len(get_hints()) == 1
     assert {job.concurrency_limit for job in Job.objects.all()} == {1}
@@ -267,31 +264,6 @@ def test_job_whose_arguments_no_longer_fit_keeps_its_limits():
             task=task.name, args=[], concurrency_key="k", concurrency_limit=1
         )
         assert Job.objects.all().change(limits="reset").unchanged == {job.pk}
-
-
-@pytest.mark.parametrize("changes", [{"limits": "update"}, {"args": [3]}])
-def test_functions_are_called_before_any_job_is_locked(monkeypatch, changes):
-    function = mock.Mock(return_value="key")
-    lock = change_module._lock_pending_jobs
-
-    def lock_without_calls(*args):
-        function.reset_mock()
-        return lock(*args)
-
-    monkeypatch.setattr(change_module, "_lock_pending_jobs", lock_without_calls)
-    with temporary_task(deliver, concurrency=function) as task:
-        task.dispatch(1), task.dispatch(2)
-        Job.objects.all().change(**changes)
-    function.assert_not_called()
-
-
-def test_jobs_with_equal_arguments_share_a_call():
-    function = mock.Mock(return_value="key")
-    with temporary_task(deliver, concurrency=function) as task:
-        Job.objects.dispatch_many([task.spec(value) for value in (1, 1, True)])
-        function.reset_mock()
-        Job.objects.all().change(limits="update")
-    assert function.call_count == 2
 
 
 # --- New arguments
@@ -318,12 +290,22 @@ def test_new_arguments_change_the_limit_of_an_unchanged_key():
 
 
 @both_options
-def test_new_arguments_keep_a_key_from_using(option):
+def test_new_arguments_replace_a_key_from_using(option):
     set_plan(1, 1), set_plan(2, 5)
     with planned_task(option) as task:
         job = task.using(**{option: build_limit(option, "own", 9)}).dispatch(1).job
         Job.objects.all().change(args=[2])
-    assert get_limits(job) == [("own", 9)]
+    assert get_limits(job) == [("customer:2", 5)]
+
+
+@both_options
+def test_new_arguments_replace_the_limit_of_a_plan_that_has_changed(option):
+    set_plan(1, 1), set_plan(2, 5)
+    with planned_task(option) as task:
+        job = task.dispatch(1).job
+        set_plan(1, None)
+        Job.objects.all().change(args=[2])
+    assert get_limits(job) == [("customer:2", 5)]
 
 
 def test_new_arguments_can_replace_those_that_the_function_rejects():
@@ -333,21 +315,8 @@ def test_new_arguments_can_replace_those_that_the_function_rejects():
         Group.objects.filter(pk=1).delete()
         with pytest.raises(Group.DoesNotExist):
             Job.objects.all().change(args=[3])
-        Job.objects.all().change(args=[2], limits="reset")
+        Job.objects.all().change(args=[2])
     assert get_limits(job) == [("customer:2", 5)]
-
-
-def test_database_error_for_the_old_arguments_is_not_ignored():
-    def get_key(customer):
-        if customer == 1 and Job.objects.exists():
-            raise OperationalError
-        return f"key:{customer}"
-
-    with temporary_task(deliver, concurrency=get_key) as task:
-        task.dispatch(1)
-        with pytest.raises(OperationalError):
-            Job.objects.all().change(args=[2])
-    assert Job.objects.get().args == [1]
 
 
 # --- change(concurrency=..., rate=...)
