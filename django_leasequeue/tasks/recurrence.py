@@ -243,10 +243,15 @@ def cron(text: str, tz: str | tzinfo | None = None, **options: Any) -> Recurrenc
     """
     if not isinstance(text, str):
         raise TypeError(f"A cron line must be a str, not {type(text).__name__}.")
-    # Other time zone objects are rejected, since their names needn't be IANA's.
-    zone: Any = str(tz) if isinstance(tz, ZoneInfo) or tz is UTC else tz
+    if isinstance(tz, ZoneInfo) or tz is UTC:
+        tz = str(tz)
+    elif isinstance(tz, tzinfo):
+        # The schedule stores a name, and those of other classes needn't be IANA's.
+        raise ValueError(
+            f"tz must be a ZoneInfo or a name such as 'Europe/Paris', not {tz!r}."
+        )
     text = expand_cron_shortcut(" ".join(text.split()))
-    return Recurrence(kind=CRON, text=text, tz=zone, **options)
+    return Recurrence(kind=CRON, text=text, tz=tz, **options)
 
 
 def every(

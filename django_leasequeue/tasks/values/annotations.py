@@ -238,10 +238,11 @@ def _mark_argument(value: Any, classes: list[type]) -> Any:
 
 
 def _mark_or_flag_argument(value: Any, classes: list[type]) -> Any:
+    """Mark a value, or make serialization.dump() reject a member of an unexpected enum."""
     marked = _mark_argument(value, classes)
     expects_member = any(issubclass(cls, Enum) for cls in classes)
     if expects_member and is_str_or_int_enum(type(marked)):
-        # The task would get a plain value. serialization.dump() rejects this unchecked one.
+        # The task would otherwise get a plain value where it expects a member.
         return AnnotatedValue(_get_type_name(type(marked)), marked.value)
     return marked
 

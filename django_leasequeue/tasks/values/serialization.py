@@ -304,7 +304,8 @@ def _check_typed_scalar(value: Any, is_argument: bool) -> int:
     if value_type is AnnotatedValue:
         raise TypeError(
             f"is written as {value.type_name}(...), which is not a tuple or an enum member "
-            "that the task's annotation names."
+            "that the task's annotation names. Name the class there, and import it at run "
+            "time, or pass a plain value."
         )
     hint = get_conversion_hint(value_type)
     if hint is _DEFAULT_CONVERSION_HINT:

@@ -208,7 +208,7 @@ def test_time_zone_object_is_stored_as_its_name(zone, name):
 
 
 def test_fixed_offset_is_not_mistaken_for_the_zone_of_its_name():
-    with pytest.raises(ValueError, match="not a known time zone"):
+    with pytest.raises(ValueError, match="must be a ZoneInfo or a name"):
         cron("0 2 * * *", tz=timezone(timedelta(hours=1), "CET"))
 
 
