@@ -27,6 +27,7 @@ from django_leasequeue.tasks.job_spec import JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.redaction import RedactOption
 from django_leasequeue.utils.validation import check_queue_name
 from django_leasequeue.worker.context import JobContext, on_demand
 from django_leasequeue.workflows import resume_warnings
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "NOT_DUE_PREFIX",
-    "add_hidden_keyword",
+    "add_argument_redactor",
     "add_meta_redactor",
     "add_polling_task",
     "add_relay_task",
@@ -169,9 +170,16 @@ def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:
     return values["args"], values["kwargs"]
 
 
-def add_hidden_keyword(name: str) -> None:
-    """Hide this keyword argument in the jobs of all tasks that have no `redact` option."""
-    registry.hidden_keywords.add(name)
+def add_argument_redactor(
+    get_option: Callable[[str, dict[str, Any]], RedactOption | None],
+) -> None:
+    """Hide arguments when a job is displayed whose task has no `redact` option.
+
+    `get_option` takes the task's name and the job's `kwargs`, and returns a value for
+    `redact`, or None. The name "progress" stands for the data of a progress report.
+    Unlike a task's own option, the value doesn't change stored errors.
+    """
+    registry.argument_redactors.append(get_option)
 
 
 def add_meta_redactor(key: str, redact: Callable[["Job"], Any]) -> None:

@@ -70,10 +70,6 @@ class JobSearch:
         )
         self.condition &= _contains_any_condition(("args", "kwargs"), substrings)
         if not argument_match:
-            # Text could match a part of a hidden keyword's value.
-            in_args = _contains_any_condition(("args",), substrings)
-            for name in sorted(registry.hidden_keywords):
-                self.condition &= in_args | ~Q(kwargs__contains=name)
             self.condition |= _contains_any_condition(
                 SEARCHED_NAME_COLUMNS, {self.term}
             )

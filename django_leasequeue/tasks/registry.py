@@ -22,7 +22,12 @@ from django_leasequeue.conf.settings import RetentionRules
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.tasks.values.redaction import REDACT_ALL, Redaction
+from django_leasequeue.tasks.values.redaction import (
+    REDACT_ALL,
+    ArgumentRedaction,
+    Redaction,
+    RedactOption,
+)
 from django_leasequeue.utils import user_code
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 from django_leasequeue.utils.user_code import convert_exit_to_import_error
@@ -36,8 +41,8 @@ task_module_import_hooks: list[Callable[[ModuleType], None]] = []
 # or an AppConfig.ready(). Workers run django.setup() too, so they will find these tasks
 # even outside a `tasks` module.
 modules_imported_during_setup: set[str] = set()
-# See add_hidden_keyword() and add_meta_redactor() in extensions.py.
-hidden_keywords: set[str] = set()
+# See add_argument_redactor() and add_meta_redactor() in extensions.py.
+argument_redactors: list[Callable[[str, Any], RedactOption | None]] = []
 meta_redactors: dict[str, Callable[["Job"], Any]] = {}
 _tasks_by_name: dict[str, TaskOptions] = {}
 
@@ -305,9 +310,13 @@ def get_redaction(task: TaskOptions | None, args: Any, kwargs: Any) -> Redaction
         return REDACT_ALL
     if task.redaction is not None:
         return task.redaction.for_arguments(args, kwargs)
-    # `kwargs` is text if its JSON is invalid, or if only its start was read.
-    if isinstance(kwargs, dict | str) and any(key in kwargs for key in hidden_keywords):
-        return Redaction(tuple(hidden_keywords), task.signature)
+    return _get_extension_redaction(task, kwargs)
+
+
+def _get_extension_redaction(task: TaskOptions, kwargs: Any) -> Redaction | None:
+    for get_option in argument_redactors:
+        if option := get_option(task.name, kwargs if isinstance(kwargs, dict) else {}):
+            return ArgumentRedaction(option, task.signature)
     return None
 
 
@@ -331,11 +340,13 @@ def get_registered_redaction(name: str) -> Redaction | None:
 
 
 def get_redacted_task_names() -> list[str]:
-    """Return the sorted names and aliases of all tasks that have a `redact` option."""
+    """Return the sorted names and aliases of all tasks whose jobs may hide arguments."""
     with contextlib.suppress(Exception):
         autodiscover()
     return sorted(
-        name for name, task in _tasks_by_name.items() if task.redact is not None
+        name
+        for name, task in _tasks_by_name.items()
+        if task.redact is not None or _get_extension_redaction(task, {})
     )
 
 

@@ -50,7 +50,6 @@ def assert_hidden_everywhere(client):
         if BODY_KEYWORD in job.kwargs:
             start = job.kwargs[BODY_KEYWORD][0][:24]
             assert not any(start in text for text in texts)
-            assert not search_results(client, start)
     assert not any(SECRET in text for text in texts)
     assert not search_results(client, SECRET)
 
@@ -100,15 +99,27 @@ def test_unlock_job_names_the_body():
     assert get_shown(job)["args"] == [job.args[0], [echo.name]]
 
 
-def test_error_of_a_starmap_does_not_quote_its_items(celery_task, admin_client):
+def test_hiding_the_items_of_a_map_keeps_its_result_and_its_error(celery_task):
     @celery_task
-    def refuse(token):
-        raise ValueError(f"refused {token}")
+    def check(sku):
+        if sku == "CUP-8":
+            raise ValueError(f"The task refuses {sku}.")
+        return sku
 
-    refuse.starmap([(SECRET,)]).delay()
+    check.map(["TEA-7"]).delay()
+    check.map(["CUP-8"]).delay()
     run_all()
-    assert Job.objects.get().errors[-1]["message"] == "refused [hidden]"
-    assert_hidden_everywhere(admin_client)
+    succeeded, failed = map(get_shown, Job.objects.order_by("pk"))
+    assert succeeded["kwargs"] == {"task": [check.name], "it": "[hidden]"}
+    assert succeeded["result"] == ["TEA-7"]
+    assert failed["errors"][-1]["message"] == "The task refuses CUP-8."
+
+
+def test_serialized_job_shows_its_progress(configure):
+    configure(accept_content=["json", "pickle"])
+    job = get_job(add.apply_async([1, 2], serializer="pickle"))
+    Job.objects.update(progress={"data": {"state": "PACKING"}})
+    assert get_shown(job)["progress"] == {"data": {"state": "PACKING"}}
 
 
 def test_sender_of_a_periodic_task_shows_only_its_name(admin_client):
@@ -128,7 +139,7 @@ def test_job_of_a_removed_task_hides_its_canvas_and_its_headers(admin_client):
 def test_serialized_job_is_found_by_its_visible_arguments(configure, admin_client):
     configure(accept_content=["json", "pickle"])
     job = get_job(add.apply_async(["TEA-7"], {"y": "CUP-8"}, serializer="pickle"))
-    for text in ("TEA-7", "args.y:CUP-8"):
+    for text in ("TEA-7", "CUP-8", "args.y:CUP-8"):
         assert list(search_results(admin_client, text)) == [job]
 
 

@@ -7,9 +7,10 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD
 from django_leasequeue.extensions import (
-    add_hidden_keyword,
+    add_argument_redactor,
     add_meta_redactor,
     get_redacted_arguments,
 )
@@ -22,7 +23,15 @@ _SHOWN_PARAMETERS = frozenset(
 )
 
 
-def redact_signatures(name: str, value: Any) -> Any:
+def _get_redact_option(task: str, kwargs: dict[str, Any]) -> Any:
+    """Return the option that hides the arguments in which a job stores signatures."""
+    if task.startswith("celery.") or task == SENDER_TASK_NAME:
+        return _redact_signatures
+    # The body contains the canvas, and can't be inspected, since it may be a pickle.
+    return (BODY_KEYWORD,) if BODY_KEYWORD in kwargs else None
+
+
+def _redact_signatures(name: str, value: Any) -> Any:
     """Return the value to display for a parameter of a task that calls or sends others."""
     if value is None or name in _SHOWN_PARAMETERS:
         return value
@@ -75,6 +84,5 @@ def _find_task_names(value: Any) -> Iterator[str]:
             yield from _find_task_names([*options.values()])
 
 
-# The body contains the canvas, and can't be inspected, since it may be a pickle.
-add_hidden_keyword(BODY_KEYWORD)
+add_argument_redactor(_get_redact_option)
 add_meta_redactor("celery", _redact_message)

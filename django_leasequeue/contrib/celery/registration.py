@@ -13,7 +13,6 @@ from django_leasequeue.contrib.celery.backend import JobBackend, uses_job_backen
 from django_leasequeue.contrib.celery.conf import get_app, get_time_limits, to_number
 from django_leasequeue.contrib.celery.manual import CelerySender
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD, load_stored_body
-from django_leasequeue.contrib.celery.redaction import redact_signatures
 from django_leasequeue.contrib.celery.run import running
 from django_leasequeue.extensions import register_task
 from django_leasequeue.worker.context import JobContext
@@ -62,7 +61,6 @@ def register(name: str, schedules: Sequence[Any] = ()) -> Task[..., Any]:
         # Celery's own tasks, such as celery.map, call any other task, and hold its arguments.
         is_builtin = name.startswith("celery.")
         options["manual"] = not is_builtin
-        options["redact"] = redact_signatures if is_builtin else None
         options["sender"] = CelerySender(celery_task)
         options |= _convert_options(celery_task)
         if is_builtin or get_own_options(celery_task).keys() & _ARGUMENT_OPTIONS:

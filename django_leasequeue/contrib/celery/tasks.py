@@ -14,7 +14,6 @@ from django_leasequeue.contrib.celery import beat, control, registration
 from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.redaction import redact_signatures
 from django_leasequeue.extensions import (
     add_relay_task,
     add_schedule_poller,
@@ -58,7 +57,6 @@ def register_celery_tasks() -> None:
         # A second run could send the task twice.
         max_attempts=1,
         max_recoveries=0,
-        redact=redact_signatures,
         manual=False,
     )
     add_relay_task(SENDER_TASK_NAME, beat.get_sent_task_name)

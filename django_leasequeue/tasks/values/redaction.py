@@ -261,9 +261,12 @@ class Redaction:
                 name: self._redact_value(name, item) for name, item in value.items()
             }
         if column == "progress" and isinstance(value, dict) and "data" in value:
-            # Nothing is known about the data's structure, and it may quote an argument.
-            return {**value, "data": REDACTED_PLACEHOLDER}
+            return {**value, "data": self._redact_progress_data(value["data"])}
         return self.redact_result(value) if column == "result" else value
+
+    def _redact_progress_data(self, data: Any) -> Any:
+        # Nothing is known about the data's structure, and it may quote an argument.
+        return REDACTED_PLACEHOLDER
 
     def _iter_named_positional_args(self, args: Any) -> Iterator[tuple[str, Any]]:
         var_positional_name = self._parameter_names_by_kind.get(
@@ -311,6 +314,13 @@ class Redaction:
             REDACT_RESULT_KEY,
         )
         return is_extra_keyword and var_keyword_name in self._redact_option
+
+
+class ArgumentRedaction(Redaction):
+    """An extension's redaction, whose option also decides on the data of a progress report."""
+
+    def _redact_progress_data(self, data: Any) -> Any:
+        return self._redact_value("progress", data)
 
 
 REDACT_ALL = Redaction(
