@@ -150,7 +150,7 @@ def test_windows_reload_lets_running_jobs_finish(reloading_worker, save, announc
 
 @pytest.mark.slow
 def test_windows_reload_releases_a_long_job(reloading_worker, save, announcement):
-    process = reloading_worker("--shutdown-timeout=0.1")
+    process = reloading_worker("--shutdown-timeout=0.1", "--in-process")
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     old_pid = int(announcement.wait())
     save("tasks", VERSION_TASK.format(2))
