@@ -162,7 +162,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        context = {"can_view_summaries": can_view_summaries(self.admin_site, request)}
+        context = {"hides_summaries": not can_view_summaries(self.admin_site, request)}
         return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
@@ -205,7 +205,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             **self.admin_site.each_context(request),
             "title": title,
             "opts": self.opts,
-            "can_view_summaries": can_view_summaries(self.admin_site, request),
+            "hides_summaries": not can_view_summaries(self.admin_site, request),
             "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
             "crumbs": [{"label": label, "url": url} for label, url in crumbs],
         }

@@ -317,7 +317,7 @@ class JobAdmin(
         return [*urls, *super().get_urls()]
 
     def has_summary_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may see what is read from all jobs, ignoring get_queryset().
+        """Return whether the user may see summaries of all jobs, which ignore get_queryset().
 
         That includes the dashboard, errors, tasks, groups, workflows and related jobs.
         Override this together with get_queryset() to separate tenants.
