@@ -247,7 +247,7 @@ class SupervisorLink(Protocol):
         """Send the unique id (token) with which the next claim will mark its jobs.
 
         The token lets the supervisor find and release the jobs if this process crashes.
-        Return whether it was delivered. If it wasn't, the worker must not claim yet.
+        Return False if the worker must not claim yet, e.g. if the token wasn't delivered.
         """
         ...
 
@@ -430,11 +430,18 @@ class PipeToSupervisor:
     is_supervised = True
 
     def __init__(
-        self, sender: PipeSender, started_jobs: StartedJobsTable, drain: bool
+        self,
+        sender: PipeSender,
+        started_jobs: StartedJobsTable,
+        drain: bool,
+        must_ask_to_resume: bool = False,
     ) -> None:
         self._sender = sender
         self._started_jobs = started_jobs
-        self._is_draining = drain
+        self._is_draining, self._must_ask_to_resume = drain, must_ask_to_resume
+        # The number of the latest idle report, and of the latest one after which the
+        # supervisor has allowed claims. A late answer thus can't undo a newer report.
+        self._idle_report = self.resumed_report = 0
         # Set to False when the supervisor exits, since it then can't release this child's jobs.
         self.are_jobs_released_on_exit = True
 
@@ -443,6 +450,11 @@ class PipeToSupervisor:
         return self._started_jobs.capacity
 
     def register_claim_token(self, token: UUID) -> bool:
+        if self._must_ask_to_resume and self.resumed_report < self._idle_report:
+            # The supervisor may be ending the drain. If this child took a concurrency key
+            # now, another drain would end too, and leave the key's other jobs pending.
+            self._sender.send({"do": "ask", "report": self._idle_report})
+            return False
         return self._sender.send(
             {"do": "announce", "token": token.hex}, _SEND_TIMEOUT_SECONDS
         )
@@ -513,6 +525,7 @@ class PipeToSupervisor:
     def report_idle(self) -> None:
         """Report that this child is idle. The supervisor only needs to know when draining."""
         if self._is_draining:
+            self._idle_report += 1
             self._sender.send({"do": "idle"})
 
     def report_stopped_claiming(self, after_timeout: bool) -> None:

@@ -56,6 +56,9 @@ class WorkerOptions:
     prefetch: bool | None = None
     # Whether to exit once no job is due.
     drain: bool = False
+    # Whether a child that has reported that it is idle must ask before it claims again.
+    # An older supervisor doesn't pass it, and wouldn't answer.
+    must_ask_to_resume: bool = False
     # The seconds after which a timed worker (--for) stops, or None for any other worker.
     # A timed worker also drains, but first fires schedules and prunes.
     duration: float | None = None

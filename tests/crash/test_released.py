@@ -15,6 +15,7 @@ from django.core.management import call_command
 from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.task_history import WEEK, read_task_history
 from django_leasequeue.states import Status
@@ -182,8 +183,9 @@ def test_old_rows_survive_upgrade_and_old_workers_keep_working(
 
     monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
     workers = [
-        start(version, "runjobs", "--drain", "--threads=2")
-        for version in ("old", "new")
+        # An old supervisor may stop its child just as that takes a concurrency key.
+        start("old", "runjobs", "--drain", "--threads=2", "--in-process"),
+        start("new", "runjobs", "--drain", "--threads=2"),
     ]
     # Block all jobs until each worker is running one. Otherwise the first worker to
     # start might run them all.
@@ -194,8 +196,6 @@ def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     announcement.release(10 * len(jobs))
     outputs = [worker.communicate()[0] for worker in workers]
     assert all("nothing is due" in output for output in outputs), outputs
-    # Each drain may have found all keys held by the other one, and ended early.
-    start("new", "runjobs", "--drain", "--in-process").communicate()
     runs = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
     expected = {f"{kind}-{n}" for kind in ("job", "key") for n in range(100)}
     assert Counter(word for word, _ in runs) == Counter({*expected, "ended", "grouped"})
@@ -511,6 +511,43 @@ def test_old_supervisor_renews_and_releases_jobs_of_new_child(
     assert process.wait() == 0
     assert (row(job)["status"], row(job)["recoveries"]) == (Status.PENDING, 1)
     assert "killed by SIGKILL" in row(job)["errors"][-1]["message"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
+@pytest.mark.parametrize("supervisor", ["old", "new"])
+def test_idle_child_of_another_version_resumes_and_the_drain_ends(
+    worker_process, announcement, unpacked, tmp_path, supervisor
+):
+    old, new = unpacked / "django_leasequeue", ROOT / "django_leasequeue"
+    first, second = (old, new) if supervisor == "old" else (new, old)
+    installed = tmp_path / "site" / "django_leasequeue"
+    installed.parent.mkdir()
+    installed.symlink_to(first)
+    name = "tests.released.tasks.announce_then_wait"
+    JobFactory(task=name, args=[announcement.path])
+    process = worker_process(
+        *["--drain", "--processes=2", "--threads=1"],
+        env={
+            "DJANGO_SETTINGS_MODULE": "tests.released.settings",
+            "PYTHONPATH": os.pathsep.join([str(installed.parent), str(ROOT)]),
+            "PYTHONSAFEPATH": "1",
+        },
+    )
+    # One child stays busy, and the other is replaced by one of the second version.
+    busy = int(announcement.wait())
+    eventually(lambda: process.output.count("is ready as worker") == 2)
+    [replaced] = set(process.children()) - {busy}
+    installed.unlink()
+    installed.symlink_to(second)
+    os.kill(replaced, signal.SIGKILL)
+    # The replacement sees this job only if it goes on polling after it was idle.
+    eventually(lambda: process.output.count("is ready as worker") == 3)
+    JobFactory(task=name, args=[announcement.path], run_at=DatabaseNow(2))
+    assert int(announcement.wait()) != busy
+    announcement.release(2)
+    assert process.wait() == 0
+    assert "2 succeeded" in process.output
 
 
 def get_old_version_child(process):

@@ -47,7 +47,7 @@ _EXPIRY_CHECKS_PER_LEASE_PERIOD = 60
 # ahead of schedule. A few empty claims are normal, because another worker may be
 # faster.
 _MAX_CONSECUTIVE_EMPTY_CLAIMS = 3
-# Seconds to wait before resending a claim token when the supervisor isn't reading its pipe.
+# Seconds to wait before registering a claim token again, unless the supervisor wakes the loop.
 _TOKEN_RESEND_DELAY_SECONDS = 1.0
 
 # A worker claims jobs in advance (prefetches them) only if it expects to start them
@@ -224,7 +224,7 @@ class Claimer(JobSource):
     def _register_claim_token(self) -> UUID | None:
         """Return the token for the next claim, after making sure that the supervisor has it.
 
-        Return None if the supervisor isn't reading its messages.
+        Return None if the supervisor isn't reading its messages, or has yet to allow the claim.
         """
         token = self._next_claim_token or new_claim_token()
         # If the last claim found no jobs, its token is reused and the supervisor

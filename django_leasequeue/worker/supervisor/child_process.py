@@ -74,6 +74,8 @@ class ChildProcess:
         self.is_idle = self.stop_requested = self.is_exiting = False
         # Whether another child has released jobs since this one began its latest claim.
         self.may_have_missed_jobs = False
+        # While the child asks to claim again: the number of its latest idle report.
+        self.resume_request: int | None = None
         # Whether the child was stopped by a signal at the last is_suspended() call.
         self._was_suspended = False
         # A child "is retiring" once it has stopped claiming and is only finishing its

@@ -165,6 +165,7 @@ class Supervisor:
                     self._check_drain_finished()
                     self.stop.request_if_time_is_up()
                     self._child_pool.stop_idle_isolated_child()
+                    self._resume_idle_children()
                     self._chores.run_due()
                     self._forward_stop_request()
                     self._kill_overdue_children()
@@ -226,11 +227,23 @@ class Supervisor:
             )
         if not self._child_pool.is_idle:
             return
-        # Read the children's latest messages, in case one has just started another claim.
+        # A child of an older release may have just started another claim without asking.
         for slot, child in self._child_pool.get_running_children():
             self._read_child_messages(slot, child)
         if self._child_pool.is_idle:
             self.stop.request(StopLevel.GRACEFUL, NOTHING_IS_DUE)
+
+    def _resume_idle_children(self) -> None:
+        """Let the idle children that have asked claim again, unless they are to stop.
+
+        Call this after the checks for idle children. If a request were answered as it is
+        read, a child that polls often would never be seen idle.
+        """
+        for _, child in self._child_pool.get_running_children():
+            number, child.resume_request = child.resume_request, None
+            if number and not (self.stop.is_requested or child.stop_requested):
+                child.is_idle = False
+                child.send({"do": "resume", "report": number})
 
     def _request_child_for_isolated_jobs(self) -> None:
         if not self.stop.is_requested:
@@ -597,6 +610,8 @@ class Supervisor:
                 self._lease_keeper.add_stack_reply(request_id, reply)
             case {"do": "idle"}:
                 child.is_idle = not child.may_have_missed_jobs
+            case {"do": "ask", "report": number}:
+                child.resume_request = number
             case {"do": "usage", "counts": counts}:
                 child.usage = ThreadUsage(*counts)
             case {"do": "tasks", "names": names}:

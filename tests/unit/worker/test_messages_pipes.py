@@ -137,6 +137,18 @@ def test_report_of_a_job_is_not_left_behind_a_full_pipe(pipe_ends, monkeypatch, 
     assert list(receiver)[-1]["do"] == kind
 
 
+def test_late_answer_does_not_resume_a_child_that_is_idle_again(pipe_ends):
+    link = messages.PipeToSupervisor(pipe_ends[0], None, True, must_ask_to_resume=True)
+    assert link.register_claim_token(uuid4())
+    for report in (1, 2):
+        link.report_idle()
+        link.resumed_report = report - 1
+        assert not link.register_claim_token(uuid4())
+        assert pipe_ends[1].read()[-1] == {"do": "ask", "report": report}
+        link.resumed_report = report
+        assert link.register_claim_token(uuid4())
+
+
 def test_the_backlog_is_bounded_and_drops_the_oldest(pipe_ends, monkeypatch):
     monkeypatch.setattr(messages, "_MAX_BUFFERED_MESSAGES", 3)
     reading, writing = os.pipe()

@@ -31,7 +31,7 @@ from django_leasequeue.worker.supervisor import child_pool, lease_table, supervi
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
-from tests.support.helpers import eventually, in_thread, worker_environment
+from tests.support.helpers import Pause, eventually, in_thread, worker_environment
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, options, status_counts, with_worker_tasks
@@ -318,6 +318,79 @@ def test_a_drain_gives_up_if_no_child_can_be_started(monkeypatch):
     worker = Supervisor(options(drain=True), DrainProgress())
     worker.run()
     assert worker.gave_up_draining
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [{}, pytest.param({"processes": 2, "max_jobs": 2}, marks=pytest.mark.slow)],
+    ids=["one child", "two children"],
+)
+def test_ending_drain_does_not_take_a_key_from_another_drain(
+    child_environment, monkeypatch, announcement, overrides
+):
+    """The other drain would find the key taken and end too, with jobs left."""
+    worker = Supervisor(options(drain=True, **overrides), DrainProgress())
+    ending, check = Pause("the end of the drain"), worker._check_drain_finished
+    is_ending = threading.Event()
+
+    def check_and_pause():
+        check()
+        if worker.stop.is_requested and not is_ending.is_set():
+            is_ending.set()
+            ending.hold()
+
+    def has_every_child_tried_to_claim():
+        children = worker._child_pool.get_running_children()
+        for slot, child in children:
+            worker._read_child_messages(slot, child)
+        return not announcement.is_silent() or all(
+            child.resume_request for _, child in children
+        )
+
+    monkeypatch.setattr(worker, "_check_drain_finished", check_and_pause)
+    with in_thread(worker.run):
+        ending.wait()
+        children = [child for _, child in worker._child_pool.get_running_children()]
+        try:
+            for _ in range(3):
+                task = tasks.announce_then_wait.using(concurrency="ledger")
+                task.dispatch(announcement.path)
+            eventually(has_every_child_tried_to_claim)
+            if announcement.is_silent():
+                announcement.release(3)
+            InProcessWorker(options(drain=True), DrainProgress()).run()
+        finally:
+            ending.resume()
+            eventually(lambda: all(child.exit_deadline for child in children))
+            announcement.release(3)
+    workers = set(Job.objects.values_list("worker", flat=True))
+    assert status_counts() == {Status.SUCCEEDED: 3}
+    assert workers.isdisjoint(child.worker_name for child in children)
+    assert all(child.is_idle for child in children)
+
+
+def test_drain_ends_although_its_child_polls_between_any_two_reads(monkeypatch):
+    monkeypatch.setattr(os, "environ", worker_environment({"POLL_INTERVAL": 0.01}))
+    worker = Supervisor(options(drain=True), DrainProgress())
+    read_messages = ChildProcess.read_messages
+
+    def read_idle_report_with_next_request(child):
+        messages = read_messages(child)
+
+        def has_asked():
+            messages.extend(read_messages(child))
+            return any(message["do"] == "ask" for message in messages)
+
+        if {"do": "idle"} in messages:
+            eventually(has_asked)
+        return messages
+
+    monkeypatch.setattr(
+        ChildProcess, "read_messages", read_idle_report_with_next_request
+    )
+    with in_thread(worker.run):
+        pass
+    assert worker.stop.reason == stopping.NOTHING_IS_DUE
 
 
 def open_files():
