@@ -165,7 +165,7 @@ class CronTimes:
 class IntervalTimes:
     """Scheduled times at a fixed interval.
 
-    They are all counted from one start time, `anchor`, so that delays don't accumulate.
+    They are all counted from `anchor`, in both directions, so that delays don't accumulate.
     """
 
     def __init__(self, text: str, anchor: datetime) -> None:
@@ -178,7 +178,7 @@ class IntervalTimes:
 
     def after(self, instant: datetime) -> Iterator[datetime]:
         """Yield all scheduled times later than `instant`, as aware datetimes in UTC."""
-        number = max((instant - self._start_time) // self._interval + 1, 0)
+        number = (instant - self._start_time) // self._interval + 1
         try:
             while True:
                 yield self._start_time + number * self._interval

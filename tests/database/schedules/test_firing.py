@@ -11,6 +11,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import firing
+from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
@@ -31,6 +32,7 @@ from tests.support.scheduling import (
     fire_schedule,
     job_ticks,
     nth_tick,
+    put_schedule,
 )
 
 ADD_ARGS = {"args": [1, 2]}
@@ -153,6 +155,27 @@ def test_resume_recovers_from_last_tick_far_in_the_future():
     assert fire_schedule(schedule) is None
     after = refetch(schedule)
     assert after.next_tick - INTERVAL < database_now() < after.next_tick
+
+
+def test_resume_recovers_an_interval_that_was_stored_while_the_clock_was_ahead():
+    schedule = create_schedule(ago=-MANY_INTERVALS)
+    Schedule.objects.all().pause()
+    Schedule.objects.all().resume()
+    after = refetch(schedule)
+    assert after.next_tick - INTERVAL <= database_now() < after.next_tick
+    # Earlier releases have no ticks before this time, and must find the same next one.
+    assert after.created_at < after.next_tick
+    with moving_clock() as clock:
+        clock.move(INTERVAL)
+        assert [job.tick for job in fire_schedule(schedule).jobs] == [after.next_tick]
+
+
+def test_new_interval_does_not_catch_up_on_ticks_before_its_creation():
+    schedule = put_schedule(missed="all")
+    Schedule.objects.update(next_tick=DatabaseNow())
+    assert fire_schedule(schedule).jobs == []
+    first_tick = schedule.created_at.replace(microsecond=0) + INTERVAL
+    assert refetch(schedule).next_tick == first_tick
 
 
 # --- Overlap

@@ -174,7 +174,7 @@ def test_intervals_do_not_drift(anchor, start, step):
     """Tick n is always at the anchor plus n intervals, whenever it's computed."""
     ticks = list(islice(IntervalTimes(str(step), anchor).after(start), 3))
     assert all((tick - anchor) % (step * SECOND) == timedelta(0) for tick in ticks)
-    assert ticks[0] > start and ticks[0] - step * SECOND <= max(start, anchor)
+    assert ticks[0] > start and ticks[0] - step * SECOND <= start
     assert ticks[2] - ticks[0] == 2 * step * SECOND
 
 
@@ -323,6 +323,12 @@ def test_starts_is_inclusive_and_ends_is_exclusive():
 
 def interval_ticks(step, anchor=NOON):
     return build_schedule_times("every", str(step), "UTC", anchor)
+
+
+def test_interval_has_ticks_before_its_anchor_but_not_before_its_start():
+    assert next(interval_ticks(60).after(NOON - HOUR)) == NOON - HOUR + MINUTE
+    ticks = build_schedule_times("every", "60", "UTC", NOON - DAY, starts=NOON)
+    assert next(ticks.after(NOON - HOUR)) == NOON
 
 
 def test_missed_latest_returns_only_the_last_tick():
