@@ -68,9 +68,9 @@ _SQLITE_TRANSIENT_MESSAGES = ("database is locked", "database table is locked")
 # A node rejects all statements with these codes while it is disconnected from its cluster
 # or still synchronizing: in Galera, and in Group Replication with synchronous reads.
 _MYSQL_NODE_NOT_READY_CODES = {1047, 3796}
-# The server is read-only (by an option, the transaction mode or the server mode), or
-# the disk or the table is full.
-_MYSQL_READ_ONLY_OR_FULL_CODES = {1290, 1792, 1836, 1021, 1114}
+# The server is read-only (by an option, the transaction mode or the server mode), the
+# database is read-only, or the disk or the table is full.
+_MYSQL_READ_ONLY_OR_FULL_CODES = {1290, 1792, 1836, 3989, 1021, 1114}
 # A server with innodb_read_only, such as an Aurora reader, uses other codes.
 _MYSQL_READ_ONLY_OR_FULL_CODES |= {1015, 1036, 1874}
 _MYSQL_READ_ONLY_OR_FULL_CODES |= _MYSQL_NODE_NOT_READY_CODES

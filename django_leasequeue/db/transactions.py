@@ -4,6 +4,7 @@ Writes to jobs use locks.write_transaction(), which builds on read_committed_tra
 """
 
 import math
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -347,25 +348,41 @@ def _lock_timeout_sql(seconds: float) -> str:
 
 # --- Checks of the database as a whole
 
-_IS_READ_ONLY_SQL_BY_VENDOR = {
-    # This is also true on a standby, and for a database or role that is set to read-only.
-    "postgresql": "SELECT current_setting('transaction_read_only') = 'on'",
-    # Aurora's readers set only the second variable.
-    "mysql": "SELECT @@GLOBAL.read_only, @@GLOBAL.innodb_read_only",
-    "sqlite": "PRAGMA query_only",
-}
+_MYSQL_IS_DATABASE_READ_ONLY_SQL = """
+EXISTS (SELECT 1 FROM information_schema.schemata_extensions
+WHERE schema_name = DATABASE() AND INSTR(options, 'READ ONLY=1'))
+"""
 
 
 def accepts_writes(using: str) -> bool:
-    """Query whether the server currently accepts writes, i.e. is not in read-only mode.
+    """Query whether the database currently accepts writes, i.e. is not in read-only mode.
 
-    A full disk or a write-protected SQLite file can't be detected without writing.
+    A full disk can't be detected without writing.
     """
     connection = connections[using]
+    if connection.vendor == "sqlite":
+        name = connection.settings_dict["NAME"]
+        if os.path.isfile(name) and not os.access(name, os.W_OK):
+            return False
     with connection.cursor() as cursor:
-        cursor.execute(_IS_READ_ONLY_SQL_BY_VENDOR[connection.vendor])
+        cursor.execute(_get_read_only_sql(connection))
         row = cursor.fetchone()
     return row is None or all(map(_is_setting_off, row))
+
+
+def _get_read_only_sql(connection: Any) -> str:
+    """Return a query for the settings of which each can make the database read-only."""
+    if connection.vendor == "sqlite":
+        return "PRAGMA query_only"
+    if connection.vendor == "postgresql":
+        # This is also true on a standby, and for a database or role that is set to read-only.
+        return "SELECT current_setting('transaction_read_only') = 'on'"
+    access_mode = isolation_variable_name(connection).replace("isolation", "read_only")
+    # Aurora's readers set only the second variable.
+    sql = f"SELECT @@GLOBAL.read_only, @@GLOBAL.innodb_read_only, @@{access_mode}"
+    if not connection.mysql_is_mariadb and connection.mysql_version >= (8, 0, 22):
+        sql += f", {_MYSQL_IS_DATABASE_READ_ONLY_SQL}"
+    return sql
 
 
 def _is_setting_off(value: Any) -> bool:

@@ -4,7 +4,10 @@ On PostgreSQL, the server restarts as a standby and is promoted later. On MySQL 
 MariaDB, it becomes read-only while its connections stay open.
 """
 
+import os
+import re
 import signal
+from pathlib import Path
 
 import pytest
 from django.db import Error, connection, connections
@@ -14,7 +17,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.connections import cancel_requests
 from tests import tasks
-from tests.support.helpers import DEADLINE, eventually
+from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
@@ -111,6 +114,67 @@ def test_run_is_aborted_and_repeated_if_lease_cannot_be_renewed(
     assert (values["attempts"], values["recoveries"]) == (0, values["claims"] - 1)
     Job.objects.filter(pk=job.pk).delete()
     stop_worker(process)
+
+
+@pytest.mark.parametrize("scope", ["database", "new sessions"])
+def test_job_waits_while_only_a_part_of_the_server_is_read_only(
+    worker_process, disposable_server, announcement, scope
+):
+    """With a default for new sessions, the worker's open connections could still claim."""
+    name = connection.ops.quote_name(connection.settings_dict["NAME"])
+    switch = {
+        "PostgreSQL": {
+            "database": f"ALTER DATABASE {name} SET default_transaction_read_only = ",
+            "new sessions": "ALTER ROLE ALL SET default_transaction_read_only = ",
+        },
+        "MySQL": {
+            "database": f"ALTER DATABASE {name} READ ONLY = ",
+            "new sessions": "SET GLOBAL transaction_read_only = ",
+        },
+        "MariaDB": {"new sessions": "SET GLOBAL tx_read_only = "},
+    }[connection.display_name].get(scope)
+    if switch is None:
+        pytest.skip("MariaDB has no read-only databases")
+
+    def new_session_accepts_writes():
+        with in_thread(lambda: db.accepts_writes("default")) as call:
+            return call.result()
+
+    job = worker_tasks.write_on_new_connection.dispatch(announcement.path).job
+    process = worker_process(settings=SETTINGS, env=disposable_server[1])
+    announcement.wait()
+    with connection.cursor() as cursor:
+        cursor.execute(f"{switch}1")
+        try:
+            announcement.release(10)
+            assert announcement.wait() == "tried"
+            assert not new_session_accepts_writes()
+            refusal = re.compile("Cannot (claim jobs|store the outcomes)")
+            eventually(
+                lambda: refusal.search(process.output) or row(job)["finished_at"]
+            )
+        finally:
+            cursor.execute(f"{switch}0")
+    eventually(lambda: row(job)["finished_at"])
+    assert (row(job)["status"], row(job)["attempts"]) == ("succeeded", 1)
+    assert new_session_accepts_writes()
+    stop_worker(process)
+
+
+@pytest.mark.skipif(connection.vendor != "sqlite", reason="SQLite only")
+def test_write_protected_file_is_detected():
+    path, user = Path(connection.settings_dict["NAME"]), os.getuid()
+    mode = path.stat().st_mode
+    # Root may write to any file. This changes the user only for os.access().
+    os.setreuid(user or 65534, -1)
+    try:
+        path.chmod(0o666)
+        assert db.accepts_writes("default")
+        path.chmod(0o444)
+        assert not db.accepts_writes("default")
+    finally:
+        os.setreuid(user, -1)
+        path.chmod(mode)
 
 
 def stop_worker(process):

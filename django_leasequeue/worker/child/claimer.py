@@ -160,6 +160,9 @@ class Claimer(JobSource):
         now = clock.now()
         try:
             with self._statement_timeout:
+                if self._database_reachability.is_unreachable:
+                    # An old session may still write although the tasks' new ones can't.
+                    connections[self._options.database].close()
                 claim, expired = self._execute_claim(
                     token, limit, solo, free_capacity, now >= self._next_expiry_check_at
                 )

@@ -43,6 +43,17 @@ async def announce_then_wait_async(path, label=""):
 
 
 @task
+def write_on_new_connection(path):
+    """Announce '<pid>', wait to be released, connect and write, and announce 'tried'."""
+    _announce_and_wait(path, "")
+    connections["default"].close()
+    try:
+        get_driver_name.dispatch()
+    finally:
+        _append_line(path, "tried")
+
+
+@task
 def get_driver_name():
     return connections["default"].Database.__name__
 

@@ -28,7 +28,7 @@ from django_leasequeue.db import transactions
     ids=repr,
 )
 def test_read_only_flag_is_parsed(monkeypatch, answer, takes_writes):
-    connection = MagicMock(vendor="mysql")
+    connection = MagicMock(vendor="mysql", mysql_version=(12, 0))
     connection.cursor.return_value.__enter__.return_value.fetchone.return_value = (
         answer,
     )
