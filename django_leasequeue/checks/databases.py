@@ -107,11 +107,14 @@ def _get_aliases_with_job_table(aliases: Iterable[str]) -> list[str]:
 
 def make_isolation_level_warning(alias: str, level: str) -> CheckMessage:
     """Return the warning for an isolation level that hides recently committed rows."""
+    hint = f"Use READ COMMITTED: DATABASES[{alias!r}]['OPTIONS']['isolation_level']."
+    if connections[alias].vendor == "mysql":
+        hint += " If the server's binlog_format is STATEMENT, change that to ROW first."
     return make_check_message(
         "W106",
         f"Transactions on database {alias!r} are {level}, so a dispatch inside one may not see "
         "which job holds its dedup id. It then raises DispatchConflict.",
-        f"Use READ COMMITTED: DATABASES[{alias!r}]['OPTIONS']['isolation_level'].",
+        hint,
     )
 
 
@@ -240,6 +243,7 @@ def check_server_configuration(
         yield from _check_connection_charset(connection)
         yield from _check_table_charsets(connection, tables)
         yield from _check_storage_engine(connection, tables)
+        yield from _check_binary_log(connection)
         yield from check_group_replication(connection)
 
 
@@ -366,6 +370,21 @@ def _check_storage_engine(connection: Any, tables: list[str]) -> Iterator[CheckM
             f"{' and '.join(other_engines)}, which has no transactions: "
             "jobs of a rolled-back transaction would be run.",
             "Run ALTER TABLE … ENGINE=InnoDB on each of these tables.",
+        )
+
+
+def _check_binary_log(connection: Any) -> Iterator[CheckMessage]:
+    # MySQL has deprecated binlog_format. Unlike SELECT, SHOW accepts an unknown name.
+    needed = {"log_bin": "ON", "sql_log_bin": "ON", "binlog_format": "STATEMENT"}
+    sql = "SHOW VARIABLES WHERE variable_name IN %s"
+    if dict(fetch_rows(connection, sql, list(needed))) == needed:
+        # This isn't an error, since the server may leave this database out of its log.
+        yield make_check_message(
+            "W130",
+            f"Database {connection.alias!r} has binlog_format = STATEMENT, with which the "
+            "server refuses writes at READ COMMITTED. Workers claim jobs at that level, so "
+            "no job can start.",
+            "Set binlog_format to ROW or MIXED in the server's configuration.",
         )
 
 

@@ -144,6 +144,7 @@ SQL_TESTS = _test_paths(
 # database isolates transactions, locks rows or evaluates assignments.
 DATABASE_SPECIFIC_TESTS = _test_paths(
     "database",
+    "checks/binary_log",
     "checks/connection_limit",
     "db/derived_connections",
     "db/errors",

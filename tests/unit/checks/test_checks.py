@@ -566,6 +566,7 @@ def test_w106_postgresql_isolation(databases, level, name):
     [found] = check_database_settings()
     assert check_ids([found]) == ["W106"]
     assert f"are {name}, so" in found.msg
+    assert "binlog_format" not in found.hint
 
 
 @pytest.mark.parametrize(
@@ -628,6 +629,7 @@ def test_w106_mysql_isolation(databases, level):
     [found] = check_database_settings()
     assert check_ids([found]) == ["W106"]
     assert level.upper() in found.msg
+    assert "binlog_format" in found.hint
 
 
 @pytest.mark.parametrize("options", [{}, {"isolation_level": "Read Committed"}])
