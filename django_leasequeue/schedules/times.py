@@ -269,7 +269,8 @@ def find_utc_offset_change(
 
 def _bisect_offset_change(start: datetime, end: datetime, zone: ZoneInfo) -> datetime:
     before = utc_offset(start, zone)
-    start = start.replace(microsecond=0)
+    # Offsets change at whole seconds. With a fraction, the range could stop shrinking.
+    start, end = start.replace(microsecond=0), end.replace(microsecond=0)
     while end - start > SECOND:
         middle = start + (end - start) // 2
         middle = middle.replace(microsecond=0)
@@ -277,7 +278,7 @@ def _bisect_offset_change(start: datetime, end: datetime, zone: ZoneInfo) -> dat
             start = middle
         else:
             end = middle
-    return end.replace(microsecond=0)
+    return end
 
 
 def is_dst_change_day(instant: datetime, zone: ZoneInfo) -> bool:

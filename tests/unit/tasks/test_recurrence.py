@@ -207,6 +207,12 @@ def test_time_zone_object_is_stored_as_its_name(zone, name):
     assert cron("0 2 * * *", tz=zone).columns("task")["tz"] == name
 
 
+def test_search_for_a_clock_change_ends_if_a_step_lands_just_after_it():
+    half_a_day_before = datetime(2026, 3, 28, 13, 0, 0, 900_000, tzinfo=UTC)
+    ticks = CronTimes("* * * * MON", "Europe/Berlin").after(half_a_day_before)
+    assert next(ticks) == datetime(2026, 3, 29, 22, tzinfo=UTC)
+
+
 def test_fixed_offset_is_not_mistaken_for_the_zone_of_its_name():
     with pytest.raises(ValueError, match="must be a ZoneInfo or a name"):
         cron("0 2 * * *", tz=timezone(timedelta(hours=1), "CET"))
