@@ -4,7 +4,6 @@ Writes to jobs use locks.write_transaction(), which builds on read_committed_tra
 """
 
 import math
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -357,13 +356,9 @@ WHERE schema_name = DATABASE() AND INSTR(options, 'READ ONLY=1'))
 def accepts_writes(using: str) -> bool:
     """Query whether the database currently accepts writes, i.e. is not in read-only mode.
 
-    A full disk can't be detected without writing.
+    A full disk or a write-protected SQLite file can't be detected without writing.
     """
     connection = connections[using]
-    if connection.vendor == "sqlite":
-        name = connection.settings_dict["NAME"]
-        if os.path.isfile(name) and not os.access(name, os.W_OK):
-            return False
     with connection.cursor() as cursor:
         cursor.execute(_get_read_only_sql(connection))
         row = cursor.fetchone()
@@ -371,7 +366,7 @@ def accepts_writes(using: str) -> bool:
 
 
 def _get_read_only_sql(connection: Any) -> str:
-    """Return a query for the settings of which each can make the database read-only."""
+    """Return a query for the settings that can each make the database read-only."""
     if connection.vendor == "sqlite":
         return "PRAGMA query_only"
     if connection.vendor == "postgresql":

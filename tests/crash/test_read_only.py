@@ -4,10 +4,8 @@ On PostgreSQL, the server restarts as a standby and is promoted later. On MySQL 
 MariaDB, it becomes read-only while its connections stay open.
 """
 
-import os
 import re
 import signal
-from pathlib import Path
 
 import pytest
 from django.db import Error, connection, connections
@@ -159,22 +157,6 @@ def test_job_waits_while_only_a_part_of_the_server_is_read_only(
     assert (row(job)["status"], row(job)["attempts"]) == ("succeeded", 1)
     assert new_session_accepts_writes()
     stop_worker(process)
-
-
-@pytest.mark.skipif(connection.vendor != "sqlite", reason="SQLite only")
-def test_write_protected_file_is_detected():
-    path, user = Path(connection.settings_dict["NAME"]), os.getuid()
-    mode = path.stat().st_mode
-    # Root may write to any file. This changes the user only for os.access().
-    os.setreuid(user or 65534, -1)
-    try:
-        path.chmod(0o666)
-        assert db.accepts_writes("default")
-        path.chmod(0o444)
-        assert not db.accepts_writes("default")
-    finally:
-        os.setreuid(user, -1)
-        path.chmod(mode)
 
 
 def stop_worker(process):
