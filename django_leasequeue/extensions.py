@@ -173,7 +173,7 @@ def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:
 def add_argument_redactor(
     get_option: Callable[[str, dict[str, Any]], RedactOption | None],
 ) -> None:
-    """Hide arguments when a job is displayed whose task has no `redact` option.
+    """Hide the displayed arguments of tasks that have no `redact` option.
 
     `get_option` takes the task's name and the job's `kwargs`, and returns a value for
     `redact`, or None. The name "progress" stands for the data of a progress report.

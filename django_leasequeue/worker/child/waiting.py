@@ -23,7 +23,7 @@ class Found(Enum):
     """The result of the loop's attempt to claim jobs."""
 
     NO_ROOM = auto()  # This process can take no job now.
-    ERROR = auto()
+    ERROR = auto()  # The claim has failed, or the supervisor has yet to allow it.
     CHANGE = auto()  # No job, but another claim may get one immediately.
     NOTHING_DUE = auto()
     NOTHING_FREE = auto()  # Jobs are due, but another worker may be claiming them.

@@ -24,7 +24,9 @@ from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
-URLS, SENTRY, JSON_LOG, JOB_LOG, TRACING = documents.blocks("python", MONITORING_PAGE)
+URLS, SENTRY, JSON_LOG, JOB_LOG, _, TRACING = documents.blocks(
+    "python", MONITORING_PAGE
+)
 
 
 def run_documented_command(line):
