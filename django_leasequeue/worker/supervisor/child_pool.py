@@ -194,7 +194,6 @@ class ChildPool:
         fork_client: ForkClient | None = None,
     ) -> None:
         self._fork_client = fork_client
-        options = replace(options, must_ask_to_resume=True)
         self._options, self._on_child_exit = options, on_exit
         quotas = split_job_quota(options.stop_after, options.processes)
         self._slots = [ChildSlot(n, quota) for n, quota in enumerate(quotas, 1)]

@@ -109,7 +109,8 @@ class Supervisor:
         # Timed-out runs from killed children, waiting to be sent to a live child that
         # calls their callbacks.
         self._killed_runs_awaiting_callbacks: list[KilledRun] = []
-        self._child_pool = ChildPool(options, self._on_child_exit, fork_client)
+        child_options = replace(options, must_ask_to_resume=True)
+        self._child_pool = ChildPool(child_options, self._on_child_exit, fork_client)
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self._drain_progress = progress
         self._heartbeat = Heartbeat(options)
