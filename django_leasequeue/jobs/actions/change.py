@@ -231,13 +231,13 @@ class ChangeRequest:
         queue = (
             None if db.has_row_locks(rows) else self._shared_column_values.get("queue")
         )
-        templates = [
+        keys_with_braces = [
             limit.key
             for given in self._given_limits_by_option.values()
             for limit in given
             if "{" in limit.key
         ]
-        if not (self.changes_arguments or queue or templates):
+        if not (self.changes_arguments or queue or keys_with_braces):
             return
         for pending in filter_in_batches(rows, ids, status=Status.PENDING):
             for task, timeout in pending.values_list("task", "timeout").distinct():
@@ -245,8 +245,8 @@ class ChangeRequest:
                     self._prepare_job(task)
                 if queue:
                     _check_queue_change_on_sqlite(task, queue, timeout)
-                if options := registry.find(task):
-                    for key in templates:
+                if keys_with_braces and (options := registry.find(task)):
+                    for key in keys_with_braces:
                         key_warnings.warn_about_placeholders(options, key, "")
 
     def get_lost_arguments_warning(
@@ -361,12 +361,13 @@ class ChangeRequest:
             self._prepare_job(job.task).values,
         )
         limits = get_job_limits(job)
-        # A function's earlier result can't be told from a value passed to using(), so
-        # replace either.
-        for option in task.computed_limit_options:
+        if task.computed_limit_options:
+            # The row doesn't say whether a limit came from the task's function or from
+            # using(), so always replace the limit.
             declared = _get_declared_limits(job, new_values) or []
-            computed = [limit for limit in declared if limit.option == option]
-            limits = replace_option(limits, option, computed, job.queue)
+            for option in task.computed_limit_options:
+                computed = [limit for limit in declared if limit.option == option]
+                limits = replace_option(limits, option, computed, job.queue)
         try:
             before = task.get_fixed_limits_for_args(
                 *rebuild_arguments(task, job.args, job.kwargs)

@@ -201,7 +201,6 @@ def get_duplicate_action(
     if rules.extend and holder.dedup_ttl is not None:
         outcome = DispatchOutcome.EXTENDED
         columns["dedup_until"] = db.DatabaseNow(holder.dedup_ttl)
-    due_at = prepared.run_at or db.DatabaseNow(prepared.delay)
     rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
     ids = [holder.pk] if _depends_on_steps(prepared, holder) else []
     with_steps = find_jobs_with_steps(rows, ids)
@@ -234,10 +233,10 @@ def get_duplicate_action(
             # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
         # A sleep or a wait for a signal is discarded with the steps, and so is its due time.
-        is_waiting = with_steps.get(holder.pk)
-        if rules.postpone or reschedule or is_waiting:
-            columns["run_at"] = due_at
-            if rules.debounce and holder.attempts and not is_waiting:
+        has_open_wait = with_steps.get(holder.pk)
+        if rules.postpone or reschedule or has_open_wait:
+            columns["run_at"] = due_at = _get_due_time(prepared)
+            if rules.debounce and holder.attempts and not has_open_wait:
                 # Keep the backoff, or during an outage each duplicate would cost an attempt.
                 columns["run_at"] = _later_time_expression(DUE_AT, due_at)
             if holder.concurrency_key is not None or holder.limits is not None:
@@ -248,7 +247,7 @@ def get_duplicate_action(
     if needs_rerun:
         outcome = DispatchOutcome.RERUN
         columns["rerun"] = True
-        columns["next_run_at"] = due_at if rules.debounce else None
+        columns["next_run_at"] = _get_due_time(prepared) if rules.debounce else None
         if holder.superseded_by is not None:
             # A newer job had marked this one for cancellation, but the rerun request is
             # more recent and overrides that.
@@ -288,6 +287,10 @@ def _may_expire_while_claimed(holder: Job) -> bool:
         and holder.started_at == holder.last_attempted_at
         and holder.expires_at - holder.started_at < _PREFETCH_EXPIRY_MARGIN
     )
+
+
+def _get_due_time(prepared: PreparedJob) -> datetime | Expression:
+    return prepared.run_at or db.DatabaseNow(prepared.delay)
 
 
 def _later_time_expression(
