@@ -372,7 +372,7 @@ def _get_read_only_sql(connection: Any) -> str:
     if connection.vendor == "postgresql":
         # This is also true on a standby, and for a database or role that is set to read-only.
         return "SELECT current_setting('transaction_read_only') = 'on'"
-    # Like the isolation level, the access mode begins with either tx_ or transaction_.
+    # The variable has the same prefix as the isolation level's: tx_ or transaction_.
     access_mode = isolation_variable_name(connection).replace("isolation", "read_only")
     # Aurora's readers set only the second variable.
     sql = f"SELECT @@GLOBAL.read_only, @@GLOBAL.innodb_read_only, @@{access_mode}"

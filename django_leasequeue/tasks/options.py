@@ -414,7 +414,7 @@ class TaskOptions:
 
     @cached_property
     def computed_limit_options(self) -> list[str]:
-        """The names of those options among `concurrency` and `rate` that are functions."""
+        """The names of the limit options, `concurrency` and `rate`, that are set to a function."""
         return [
             name for name in ("concurrency", "rate") if callable(getattr(self, name))
         ]
@@ -492,7 +492,7 @@ class TaskOptions:
     def get_fixed_limits_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[Limit]:
-        """Like get_limits_for_args(), but without the options that are functions."""
+        """Return the task's limits for these arguments, without calling a limit function."""
         keys = self.concurrency_keys and self.get_concurrency_for_args(args, kwargs)
         rates = self.rates and self.get_rates_for_args(args, kwargs)
         return [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]

@@ -246,7 +246,7 @@ def cron(text: str, tz: str | tzinfo | None = None, **options: Any) -> Recurrenc
     if isinstance(tz, ZoneInfo) or tz is UTC:
         tz = str(tz)
     elif isinstance(tz, tzinfo):
-        # The schedule stores a name, and those of other classes needn't be IANA's.
+        # A schedule stores the zone's IANA name, which other tzinfo classes don't provide.
         raise ValueError(
             f"tz must be a ZoneInfo or a name such as 'Europe/Paris', not {tz!r}."
         )

@@ -24,7 +24,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.values.redaction import (
     REDACT_ALL,
-    ArgumentRedaction,
+    ExtensionRedaction,
     Redaction,
     RedactOption,
 )
@@ -316,7 +316,7 @@ def get_redaction(task: TaskOptions | None, args: Any, kwargs: Any) -> Redaction
 def _get_extension_redaction(task: TaskOptions, kwargs: Any) -> Redaction | None:
     for get_option in argument_redactors:
         if option := get_option(task.name, kwargs if isinstance(kwargs, dict) else {}):
-            return ArgumentRedaction(option, task.signature)
+            return ExtensionRedaction(option, task.signature)
     return None
 
 

@@ -17,7 +17,7 @@ from django_leasequeue.extensions import (
 from django_leasequeue.models import Job
 
 _HIDDEN = "[hidden]"
-# The parameters of Celery's own tasks and of send_periodic_task() that hold no arguments.
+# The parameters of Celery's own tasks and of send_periodic_task() that are safe to show.
 _SHOWN_PARAMETERS = frozenset(
     {"group_id", "interval", "max_retries", "n", "name", "result", "return"}
 )

@@ -44,7 +44,7 @@ class Choice(NamedTuple):
 
 
 class _Unresolved(Enum):
-    """Stands for a name that can't be evaluated, and that may be an enum's."""
+    """A placeholder for an annotation that can't be evaluated, and so may name an enum."""
 
 
 _ANYTHING = Choice(object)

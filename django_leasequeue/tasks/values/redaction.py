@@ -316,8 +316,8 @@ class Redaction:
         return is_extra_keyword and var_keyword_name in self._redact_option
 
 
-class ArgumentRedaction(Redaction):
-    """An extension's redaction, whose option also decides on the data of a progress report."""
+class ExtensionRedaction(Redaction):
+    """Applies an extension's `redact` value. Progress data is hidden only if that value says so."""
 
     def _redact_progress_data(self, data: Any) -> Any:
         return self._redact_value("progress", data)
