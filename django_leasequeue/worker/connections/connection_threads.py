@@ -11,9 +11,10 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
 from asgiref.sync import ThreadSensitiveContext
@@ -62,6 +63,40 @@ def share_cache_and_backend_clients() -> None:
         add_lazy_connections(handler)
 
 
+class FixedOrderQueue(SimpleQueue[Item]):
+    """A queue that gives each item to the waiting thread with the lowest id.
+
+    A few threads then do all the work that they can keep up with. SimpleQueue lets all
+    threads take turns, so that each is idle for long enough to close its connections.
+    Preferring the last thread to call get() wouldn't help, since a thread calls it again
+    after closing them.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lock = threading.Lock()
+        self._inboxes_by_thread_id: dict[int, SimpleQueue[Item]] = {}
+
+    def put(self, item: Item, block: bool = True, timeout: float | None = None) -> None:
+        with self._lock:
+            if inboxes := self._inboxes_by_thread_id:
+                inboxes.pop(min(inboxes)).put(item)
+            else:
+                super().put(item)
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Item:
+        thread_id = threading.get_ident()
+        with self._lock:
+            with suppress(Empty):
+                return super().get(block=False)
+            inbox = self._inboxes_by_thread_id[thread_id] = SimpleQueue()
+        with suppress(Empty):
+            return inbox.get(block, timeout)
+        with self._lock:
+            self._inboxes_by_thread_id.pop(thread_id, None)
+        return inbox.get_nowait()  # An item may have arrived just after the timeout.
+
+
 class QueueThreadPool(Generic[Item]):
     """A pool of threads that call `work(item)` for each item in a queue.
 
@@ -71,7 +106,7 @@ class QueueThreadPool(Generic[Item]):
 
     def __init__(self, name: str, work: Callable[[Item], None]) -> None:
         self._thread_name_prefix, self._process_item = name, work
-        self.queue: SimpleQueue[Item | None] = SimpleQueue()
+        self.queue: SimpleQueue[Item | None] = FixedOrderQueue()
         self.threads: list[threading.Thread] = []
 
     def start_thread(self) -> None:

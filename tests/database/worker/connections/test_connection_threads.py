@@ -1,7 +1,8 @@
-"""Tests for reusing threads and their database connections between async tasks."""
+"""Tests for reusing threads and their database connections between tasks."""
 
 import asyncio
 import threading
+from queue import Empty, SimpleQueue
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -9,15 +10,22 @@ from django.db import connection, connections, transaction
 
 from django_leasequeue.exceptions import TransactionLeftOpen
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.worker.connections import connection_threads
+from django_leasequeue.worker.connections import connection_threads, sessions
 from django_leasequeue.worker.connections.connection_threads import (
     AsyncTaskConnections,
     DatabaseThreadPool,
+    FixedOrderQueue,
+    QueueThreadPool,
 )
 from django_leasequeue.worker.run import runner
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually
-from tests.support.task_runs import make_claimed_job, make_context, registered_task
+from tests.support.task_runs import (
+    make_claimed_job,
+    make_context,
+    registered_task,
+    run,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -210,3 +218,59 @@ def test_busy_thread_is_not_given_to_another_run(threads, monkeypatch):
         return free_meanwhile, len(threads._idle_threads)
 
     assert asyncio.run(work()) == ([], 1)
+
+
+# --- The threads of sync tasks
+
+
+@pytest.fixture
+def run_in_pool():
+    """Yield a function that runs a job in one of five threads, and returns its connection."""
+    results = SimpleQueue()
+
+    def work(_):
+        run(lambda: results.put(raw_connection()))
+
+    pool = QueueThreadPool("test", work)
+    for _ in range(5):
+        pool.start_thread()
+
+    def run_job():
+        eventually(lambda: len(pool.queue._inboxes_by_thread_id) == 5)
+        pool.queue.put("job")
+        return results.get(timeout=DEADLINE)
+
+    yield run_job
+    assert pool.close(DEADLINE) == 0
+
+
+def test_spare_threads_open_no_connections(run_in_pool, monkeypatch):
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", DEADLINE)
+    assert len({run_in_pool() for _ in range(10)}) == 1
+
+
+def test_queue_keeps_the_order_of_items():
+    queue = FixedOrderQueue()
+    for item in "abc":
+        queue.put(item)
+    assert [queue.get(), queue.get_nowait(), queue.get(timeout=0)] == ["a", "b", "c"]
+
+
+def test_thread_that_stopped_waiting_is_given_no_item():
+    queue = FixedOrderQueue()
+    with pytest.raises(Empty):
+        queue.get(timeout=0)
+    queue.put("job")
+    assert queue.get_nowait() == "job"
+
+
+def test_item_that_arrives_just_after_the_timeout_is_not_lost(monkeypatch):
+    queue = FixedOrderQueue()
+
+    class LateInbox(SimpleQueue):
+        def get(self, block, timeout):
+            queue.put("job")
+            raise Empty
+
+    monkeypatch.setattr(connection_threads, "SimpleQueue", LateInbox)
+    assert queue.get(timeout=0) == "job"
