@@ -184,11 +184,14 @@ def _with_locked_job(
     return result
 
 
+def _filter_claimed_job(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
+    return db.filter_by_ids(rows, [job.id], processing_token=job.token)
+
+
 def _filter_claimed_steps(
     rows: QuerySet[Job], job: ClaimedJob, ids: list[int]
 ) -> QuerySet[Step]:
-    claimed_row = db.filter_by_ids(rows, [job.id], processing_token=job.token)
-    is_claimed = Exists(db.force_index(claimed_row))
+    is_claimed = Exists(db.force_index(_filter_claimed_job(rows, job)))
     return db.filter_by_ids(get_step_queryset(rows).filter(is_claimed), ids)
 
 
@@ -219,10 +222,11 @@ def _write_step(
     step: StepState,
     changes: dict[str, Any],
 ) -> None:
-    claimed_row = db.filter_by_ids(rows, [job.id], processing_token=job.token)
-    # The job has made progress. This write also lets a sender with an older snapshot, or
-    # on another node of a cluster, notice the conflict: see send_signal.py.
-    claimed_row.update(**RESET_CRASH_COUNTERS)
+    # The job has made progress, so its crashes no longer count. A wait for a signal always
+    # writes to the job's row, so that a sender with an older snapshot, or on another node
+    # of a cluster, notices the conflict: see send_signal.py.
+    if job.recoveries or changes["kind"] == StepKind.SIGNAL:
+        _filter_claimed_job(rows, job).update(**RESET_CRASH_COUNTERS)
     columns = {
         **changes,
         "round": job.round,
@@ -236,6 +240,7 @@ def _write_step(
     steps = get_step_queryset(rows)
     if pk is None:
         delete_outdated_steps(rows, job)
+        claimed_row = _filter_claimed_job(rows, job)
         db.insert_from_select(steps, claimed_row, {"job": F("pk"), **columns})
     else:
         _filter_claimed_steps(rows, job, [pk]).update(**columns)

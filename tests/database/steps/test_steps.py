@@ -1,6 +1,7 @@
 """Tests that a step is recorded once, only by the lease holder, and is deleted with its job."""
 
 import uuid
+from datetime import timedelta
 
 import pytest
 from django.db import IntegrityError, connection
@@ -10,7 +11,8 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.states import Status
+from django_leasequeue.states import Status, StepKind
+from django_leasequeue.steps.open_steps import advance_loop, advance_wait
 from tests import tasks
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
@@ -147,6 +149,19 @@ def test_recording_a_step_clears_suspect_flag_and_recoveries():
         0,
     )
     assert columns["status"] == Status.RUNNING
+
+
+@pytest.mark.parametrize("kind", [StepKind.LOOP, StepKind.SLEEP])
+def test_storing_a_loop_or_sleep_clears_suspect_flag_and_recoveries(kind):
+    JobFactory(claims=1, recoveries=2, lost_alone=2, suspect=1)
+    [job] = claim()
+    with require_lease_token():
+        if kind is StepKind.LOOP:
+            advance_loop(Job.objects.all(), job, "loop:a", {}, {}, has_ended=False)
+        else:
+            advance_wait(Job.objects.all(), job, kind, "sleep:a", timedelta(1))
+    counters = Job.objects.values_list("recoveries", "lost_alone", "suspect")
+    assert counters.get() == (0, 0, 0)
 
 
 def test_first_step_of_new_round_deletes_steps_of_earlier_rounds(job):
