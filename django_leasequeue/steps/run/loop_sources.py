@@ -108,6 +108,9 @@ class SequenceSource:
     def get_start(self) -> Position:
         return Position(0, len(self._items), source=self.description)
 
+    def is_at_end(self, position: Position) -> bool:
+        return position.done == len(self._items)
+
     def prepare(self, position: Position, batch_size: int) -> WaitGenerator:
         """Store the items that the checksum leaves out, or restore those of an earlier run.
 
@@ -181,6 +184,10 @@ class QuerySetSource:
         # Without an upper bound, a loop that adds rows to its own table would never end.
         last_key = self._get_key(last)
         return Position(0, self._count(), last_key=last_key, source=self.description)
+
+    def is_at_end(self, position: Position) -> bool:
+        """Return whether the position is known to be the end, without a query."""
+        return position.key == position.last_key
 
     def _count(self) -> int:
         """Return the number of rows, or 0 if counting them takes too long."""

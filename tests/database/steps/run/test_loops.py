@@ -194,6 +194,55 @@ def test_position_is_stored_after_a_batch_or_an_interval(
     assert stored == expected
 
 
+@pytest.fixture
+def saves(monkeypatch):
+    """Return a list that gets (items done, whether the loop has ended) for each save."""
+    saves, advance_loop = [], loops.advance_loop
+
+    def save(rows, job, name, position, details, has_ended):
+        saves.append((position["done"], has_ended))
+        return advance_loop(rows, job, name, position, details, has_ended)
+
+    monkeypatch.setattr(loops, "advance_loop", save)
+    return saves
+
+
+@pytest.mark.parametrize("items", [range(4), Effect.objects], ids=["range", "rows"])
+def test_last_batch_is_stored_with_the_end_of_the_loop(items, saves):
+    create_rows("abcd")
+    visit(items)
+    assert saves == [(0, False), (2, False), (4, True)]
+
+
+def test_last_batch_is_stored_before_a_query_for_more_rows(saves):
+    create_rows("abc")
+    visit(Effect.objects, lambda *_: Effect.objects.filter(name="c").delete())
+    assert saves == [(0, False), (2, False), (2, True)]
+
+
+def test_last_batch_is_stored_before_failed_items_are_replayed():
+    stored = []
+
+    def charge(item):
+        if item == 0:
+            raise OSError
+
+    def loop(context):
+        failed = []
+        for item in context.each("items", range(3)):
+            stored.append((item, Step.objects.get(kind="loop").result["done"]))
+            try:
+                context.step(f"charge:{item}", charge, item)
+            except OSError:
+                failed.append(item)
+        if failed:
+            raise RuntimeError(failed)
+
+    with job_of(loop), simulate_shutdown(after="items"), pytest.raises(JobFailed):
+        run_jobs()
+    assert stored == [(0, 0), (1, 1), (2, 1), (0, 3)]
+
+
 def test_body_may_delete_and_add_rows():
     def body(context, effect):
         Effect.objects.create(name="new")
