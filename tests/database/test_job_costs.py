@@ -14,7 +14,8 @@ from django.db import connection
 
 from django_leasequeue import Rate, chain
 from django_leasequeue.backoff import Fixed
-from django_leasequeue.models import Job
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.models import Job, Step
 from tests.support.job_rows import temporary_task
 from tests.support.statement_log import StatementLog
 
@@ -48,6 +49,13 @@ RUN = {
     "query":  [(5, 2),     (12, 2),    (12, 2),    (4, 2)],
     # Each further step of a job.
     "step":   [(1, 1),     (1, 1),     (1, 1),     (1, 1)],
+    # A job with a loop of two items, and a step for each.
+    "loop":   [(15, 6),    (17, 6),    (17, 6),    (18, 6)],
+    # Each further item of a loop's batch, with its step.
+    "item":   [(1, 1),     (1, 1),     (1, 1),     (1, 1)],
+    # A run that begins a sleep, and the later run that ends the sleep and succeeds.
+    "sleep":  [(9, 3),     (11, 3),    (11, 3),    (11, 3)],
+    "wake":   [(8, 3),     (12, 3),    (12, 3),    (9, 3)],
 }
 # fmt: on
 LAPS = 10
@@ -58,6 +66,9 @@ OPTIONS = {
     "key": {"concurrency": "key"},
     "rate": {"rate": Rate("api", 100_000, per=60)},
     "step": {"takes_context": True},
+    "loop": {"takes_context": True},
+    "item": {"takes_context": True},
+    "sleep": {"takes_context": True},
 }
 
 
@@ -101,7 +112,28 @@ def task(kind, log):
         for number in range(LAPS):
             context.step(f"step {number}", log.mark)
 
-    functions = {"async": coroutine, "query": query, "retry": fail, "step": steps}
+    def loop(context):
+        log.mark()
+        for number in context.each("numbers", [1, 2]):
+            context.step(f"step {number}", abs, number)
+
+    def items(context):
+        for number in context.each("numbers", range(LAPS)):
+            context.step(f"step {number}", log.mark)
+
+    def sleep(context):
+        log.mark()
+        context.sleep("pause", 3600)
+
+    functions = {
+        "async": coroutine,
+        "query": query,
+        "retry": fail,
+        "step": steps,
+        "loop": loop,
+        "item": items,
+        "sleep": sleep,
+    }
     function, options = functions.get(kind, plain), OPTIONS.get(kind, {})
     with temporary_task(function, name="tests.measured", **options) as task:
         yield task
@@ -119,9 +151,11 @@ def test_dispatch(kind, task, log):
     check_cost(DISPATCH, kind, log)
 
 
-@pytest.mark.parametrize("kind", [kind for kind in RUN if kind != "celery"])
+@pytest.mark.parametrize(
+    "kind", [kind for kind in RUN if kind not in ("celery", "sleep", "wake")]
+)
 def test_run(kind, task, log):
-    count = 1 if kind == "step" else LAPS
+    count = 1 if kind in ("step", "item") else LAPS
     # The last jobs of a backlog may be cheaper, so some are left over.
     specs = [task.spec() for _ in range(2 * count)]
     Job.objects.dispatch_many(chain(*specs) if kind == "link" else specs)
@@ -129,3 +163,16 @@ def test_run(kind, task, log):
     status = "pending" if kind == "retry" else "succeeded"
     assert Job.objects.filter(attempts=1, status=status).count() == count
     check_cost(RUN, kind, log)
+
+
+@pytest.mark.parametrize("kind", ["sleep"])
+def test_sleep(task, log):
+    Job.objects.dispatch_many([task.spec() for _ in range(3 * LAPS)])
+    log.run_worker(2 * LAPS)
+    check_cost(RUN, "sleep", log)
+    # End the sleeps, and put their jobs before those that haven't started.
+    assert Step.objects.update(wake_at=DatabaseNow(-3600)) == 2 * LAPS
+    Job.objects.filter(claims=1).update(run_at=DatabaseNow(-3600))
+    log.run_worker(LAPS)
+    assert Job.objects.filter(claims=2, status="succeeded").count() == LAPS
+    check_cost(RUN, "wake", log)

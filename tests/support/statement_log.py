@@ -11,6 +11,7 @@ from django.db.backends.utils import CursorWrapper
 from django_leasequeue.db.snapshots.slow_locks import SlowLockDetector
 from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.connections import session_reset
+from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from django_leasequeue.worker.wakeups.idle import IdleSleep
 
 _WRITE = re.compile(r"\b(INSERT|DELETE|(?<!FOR )UPDATE)\b")
@@ -56,6 +57,10 @@ class StatementLog:
         )
         # On a busy machine, this would add a statement to every claim.
         self._monkeypatch.setattr(SlowLockDetector, "should_read_first", False)
+        # Store progress only with the outcome, as for all but one quick job a second.
+        self._monkeypatch.setattr(
+            ProgressWriter, "_write_progress_reports", lambda self: None
+        )
         options = "--in-process", "--threads=1", "--async-tasks=1", "--no-prefetch"
         call_command("runjobs", *options, stop_after=count, verbosity=0)
 
