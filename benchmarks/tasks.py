@@ -58,6 +58,22 @@ def real_in_steps(context, count: int) -> None:
         context.step(f"row {number}", real, number)
 
 
+@task(name="real_in_loop", takes_context=True)
+def real_in_loop(context, number: int) -> None:
+    """Loop over two items with an empty step for each, and then update one row."""
+    for item in context.each("items", [1, 2]):
+        context.step(f"item {item}", lambda: None)
+    real(number)
+
+
+@task(name="real_after_sleep", takes_context=True)
+def real_after_sleep(context, number: int) -> None:
+    """Pause the job for a moment, and then update one row. Both runs record their start."""
+    record_start(number)
+    context.sleep("pause", 0.001)
+    Row.objects.filter(pk=number).update(changes=F("changes") + 1)
+
+
 @task(name="atomic_real", atomic=True, timeout=60)
 def atomic_real(number: int) -> None:
     """Update one row in the same transaction that stores the job's outcome."""

@@ -10,6 +10,8 @@ One worker runs a backlog of jobs that each update a row. The kinds are:
   rate    jobs with a rate limit that isn't reached
   chain   the links of one chain
   step    the steps of one job
+  loop    jobs with a loop of two items, and a step for each
+  sleep   jobs with one sleep, which are timed to the end of the backlog
 
 The table has the medians of the turns. CPU times and the worker's context switches are
 per job, include the task's own work, and come from Linux's /proc.

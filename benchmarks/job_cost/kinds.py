@@ -9,6 +9,7 @@ class Kind(NamedTuple):
     size: int
     task: str = "real"
     worker_options: tuple[str, ...] = ()
+    runs_per_job: int = 1
 
 
 KINDS = {
@@ -21,4 +22,6 @@ KINDS = {
     "chain": Kind(700),
     # The worker must not finish the remaining steps after the time limit.
     "step": Kind(2000, "real_in_steps", ("--shutdown-timeout=0",)),
+    "loop": Kind(500, "real_in_loop"),
+    "sleep": Kind(200, "real_after_sleep", runs_per_job=2),
 }

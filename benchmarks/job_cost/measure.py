@@ -20,7 +20,7 @@ from benchmarks.job_cost.kinds import KINDS
 from benchmarks.limit_speed.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS
 from benchmarks.models import Row
 from benchmarks.speed import state
-from benchmarks.speed.workers import RunningWorkers, run_workers
+from benchmarks.speed.workers import WAIT_TIMEOUT_SECONDS, RunningWorkers, run_workers
 from django_leasequeue.models import Job
 
 # Timing starts after this many seconds, or after a tenth of the jobs if that is sooner.
@@ -34,6 +34,7 @@ def measure(
 ) -> list[float]:
     """Return jobs per second, and per job the worker's µs, its switches and the server's µs."""
     dispatch_backlog(kind, count)
+    runs_per_job = KINDS[kind].runs_per_job
     command = ["django", "runjobs", "--verbosity=0", *KINDS[kind].worker_options]
     db_settings = json.loads(os.environ["BENCHMARK_DATABASE"])
     path = {"PYTHONPATH": os.environ["PYTHONPATH"]}
@@ -41,19 +42,23 @@ def measure(
         running.wait_for(lambda: running.records.processes == 1)
         released = Reading(running, server_pid)
         running.records.release_workers()
-        wait_for_jobs(running, count // 10, WARM_UP_SECONDS)
-        first = Reading(running, server_pid)
-        if first.jobs > count / 2:
-            first = released  # The warm-up has used up a tiny backlog.
-        wait_for_jobs(running, count, seconds)
-        if running.records.count >= count:
+        if runs_per_job > 1:
+            # All first runs precede the second ones, so no part of the backlog is typical.
+            first, seconds = released, WAIT_TIMEOUT_SECONDS
+        else:
+            wait_for_jobs(running, count // 10, WARM_UP_SECONDS)
+            first = Reading(running, server_pid)
+            if first.jobs > count / 2:
+                first = released  # The warm-up has used up a tiny backlog.
+        wait_for_jobs(running, count * runs_per_job, seconds)
+        if running.records.count >= count * runs_per_job:
             running.wait_for(lambda: not state.has_unfinished_jobs(state.JOB_TABLE))
         last = Reading(running, server_pid)
     if Row.objects.filter(changes__gt=1).exists():
         raise AssertionError("A job ran twice.")
     if Job.objects.filter(status="failed").exists():
         raise AssertionError("A job failed.")
-    jobs = last.jobs - first.jobs
+    jobs = (last.jobs - first.jobs) / runs_per_job
     pairs = zip(first.counters, last.counters, strict=True)
     costs = [(end - start).total() / jobs for start, end in pairs]
     return [jobs / (last.time - first.time), *costs]
