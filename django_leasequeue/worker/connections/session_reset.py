@@ -97,8 +97,9 @@ class SessionResetter:
                 setattr(driver, name, value)
         return self._reset_server_session()
 
-    def prepare_for_reuse(self) -> None:
-        """Repeat the setup that Django does for a new connection, before this one is reused."""
+    def prepare_for_reuse(self) -> bool:
+        """Repeat the setup of a new connection. Return False if this one can't be reused."""
+        raise NotImplementedError
 
     def mark_setup_complete(self) -> None:
         """Record that Django and the connection_created receivers have set up the session."""
@@ -145,8 +146,9 @@ class _PostgreSQLSessionResetter(SessionResetter):
         if zone := connection.timezone_name:
             self._reset_sql += "SET TIME ZONE '{}'; ".format(zone.replace("'", "''"))
 
-    def prepare_for_reuse(self) -> None:
+    def prepare_for_reuse(self) -> bool:
         set_isolation_level(self.connection, self._isolation_level)
+        return True
 
     def mark_setup_complete(self) -> None:
         self._initial_parameters = self._initial_parameters or self._get_parameters()
@@ -207,6 +209,10 @@ class _PostgreSQLSessionResetter(SessionResetter):
 _SET_CHARACTER_SET = re.compile(
     r"SET\s+(NAMES\s|collation_connection\s*=)[\w\s'\"]+(;\s*|$)", re.IGNORECASE
 )
+# COM_RESET_CONNECTION leaves the role and the current database as they are.
+_SELECT_ROLE_AND_DATABASE_SQL = "SELECT CURRENT_ROLE(), DATABASE()"
+# The flag of a client that may send several statements at once. PyMySQL omits it by default.
+_CLIENT_MULTI_STATEMENTS = 1 << 16
 
 
 def _may_have_init_command_in_file(params: dict[str, Any]) -> bool:
@@ -239,26 +245,23 @@ class _MySQLSessionResetter(SessionResetter):
             row = cursor.fetchone()
         init_connect, self._database, self._role, *self._variables = row
         self._needs_init_connect = bool(_SET_CHARACTER_SET.sub("", init_connect or ""))
+        self._is_reset_verified = False
+        # An init_command must run after the role is restored, and before the variables are.
+        self._can_combine_statements = (
+            driver.client_flag & _CLIENT_MULTI_STATEMENTS and not self._init_command
+        )
 
     def _reset_server_session(self) -> bool:
         # The server runs init_connect only for new connections.
         if self._needs_init_connect or not reset_connection(self.driver):
             return False
-        connection: Any = self.connection
-        with connection.cursor() as cursor:
-            # The command leaves the role and the current database as they are.
-            cursor.execute("SELECT CURRENT_ROLE(), DATABASE(), @leasequeue_used")
-            role, database, is_used = cursor.fetchone()
-            if role != self._role:
-                # MySQL reports its roles as SQL, and MariaDB as a bare name.
-                if connection.mysql_is_mariadb and self._role:
-                    cursor.execute("SET ROLE %s", [self._role])
-                else:
-                    cursor.execute(f"SET ROLE {self._role or 'NONE'}")
-        # Don't switch back, since django-db-multitenant remembers its last USE on a connection.
-        return database == self._database and not is_used
+        if not self._is_reset_verified:
+            with self.connection.cursor() as cursor:
+                cursor.execute("SELECT @leasequeue_used")
+                self._is_reset_verified = cursor.fetchone()[0] is None
+        return self._is_reset_verified
 
-    def prepare_for_reuse(self) -> None:
+    def prepare_for_reuse(self) -> bool:
         connection = self.connection
         sql = "SET NAMES %s, collation_connection = %s, sql_mode = %s"
         if len(self._variables) > 3:
@@ -267,12 +270,35 @@ class _MySQLSessionResetter(SessionResetter):
             name = isolation_variable_name(connection)
             sql += f", SESSION {name} = '{level.replace(' ', '-')}'"
         with connection.cursor() as cursor:
+            if self._can_combine_statements:
+                # One round trip sets the variables and reads the session's state.
+                sql += f"; {_SELECT_ROLE_AND_DATABASE_SQL}"
+                cursor.execute(sql, self._variables)
+                cursor.nextset()
+            else:
+                cursor.execute(_SELECT_ROLE_AND_DATABASE_SQL)
+            role, database = cursor.fetchone()
+            if database != self._database:
+                # Don't switch back, since django-db-multitenant remembers its last USE
+                # on a connection.
+                return False
+            if role != self._role:
+                self._restore_role(cursor)
             if self._init_command:
                 cursor.execute(self._init_command)
                 while cursor.nextset():
                     pass
-            cursor.execute(sql, self._variables)
+            if not self._can_combine_statements:
+                cursor.execute(sql, self._variables)
         connection.init_connection_state = self._init_connection_state  # type: ignore[method-assign]
+        return True
+
+    def _restore_role(self, cursor: Any) -> None:
+        # MySQL reports its roles as SQL, and MariaDB as a bare name.
+        if self.connection.mysql_is_mariadb and self._role:  # type: ignore[attr-defined]
+            cursor.execute("SET ROLE %s", [self._role])
+        else:
+            cursor.execute(f"SET ROLE {self._role or 'NONE'}")
 
     def _init_connection_state(self) -> None:
         """Run Django's init_connection_state(), but skip setting the isolation level.
@@ -323,8 +349,9 @@ class _SQLiteSessionResetter(SessionResetter):
         self._authorizer_weakref = weakref.ref(authorizer)
         driver.set_authorizer(authorizer)
 
-    def prepare_for_reuse(self) -> None:
+    def prepare_for_reuse(self) -> bool:
         self._is_setup_complete = False
+        return True
 
     def mark_setup_complete(self) -> None:
         self._is_setup_complete = True

@@ -359,7 +359,8 @@ class SessionManager:
             must_test = always_test or needs_health_check(self._connection_idle_since)
             if must_test and not connection.is_usable():
                 return False
-            self._session_resetter.prepare_for_reuse()
+            if not self._session_resetter.prepare_for_reuse():
+                return False
             factory = params.get("cursor_factory")
             if factory is not self._connection_params.get("cursor_factory"):
                 driver.cursor_factory = factory

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import uuid
+from itertools import pairwise
 from queue import SimpleQueue
 from unittest import mock
 
@@ -19,9 +20,10 @@ from django.db import (
 from django.db.backends.signals import connection_created
 from django.db.models.expressions import RawSQL
 
+from benchmarks.distance import distant_database
 from django_leasequeue.db.derived_connections import open_derived_connection
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.worker.connections import session_reset
+from django_leasequeue.worker.connections import session_reset, sessions
 from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool
 from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.run import runner
@@ -513,11 +515,49 @@ def test_a_connection_to_a_pooler_is_closed_instead_of_reset(
 
 # --- MySQL and MariaDB
 
+MULTI_STATEMENTS = 1 << 16
+
+
+@pytest.fixture(params=["combined", "separate"])
+def statements(request, options):
+    """Run the test with a driver that may send several statements at once, and one that can't."""
+    if request.param == "combined":
+        options["client_flag"] = MULTI_STATEMENTS  # This is off in PyMySQL.
+    elif connection.Database.__name__ == "MySQLdb":
+        options["multi_statements"] = False
+    return request.param
+
+
+@mysql
+def test_round_trips_of_a_reset(statements):
+    counts = []
+
+    def task():
+        counts.append(proxy.round_trips)
+        fetch()
+
+    with distant_database(connections.settings["default"]) as (entry, proxy):
+        connections.settings["default"] = entry
+        get_driver_connections(*[task] * 4)
+    # The first job also logs in. One round trip of each job is the task's query.
+    expected = {"combined": 3, "separate": 4}[statements]
+    assert [b - a - 1 for a, b in pairwise(counts[1:])] == [expected] * 2
+
+
+@mysql
+@pytest.mark.usefixtures("statements")
+def test_variables_of_the_driver_apply_to_each_job(options):
+    options |= {"collation": "utf8mb4_bin", "sql_mode": "STRICT_ALL_TABLES"}
+    assert_does_not_leak(
+        lambda: execute("SET NAMES latin1, sql_mode = ''"),
+        "SELECT @@collation_connection, @@sql_mode",
+    )
+
 
 @mysql
 def test_mysql_options_apply_to_each_job(options):
     options |= {
-        "client_flag": 1 << 16,  # MULTI_STATEMENTS, which is off in PyMySQL.
+        "client_flag": MULTI_STATEMENTS,
         "init_command": "SET @tenant = 'shared'; SET time_zone = '+09:00'",
         "collation": "utf8mb4_bin",
         "sql_mode": "STRICT_ALL_TABLES",
@@ -538,6 +578,7 @@ def test_mysql_options_apply_to_each_job(options):
 
 
 @mysql
+@pytest.mark.usefixtures("statements")
 @pytest.mark.parametrize("has_name", [True, False])
 def test_a_connection_that_has_switched_databases_is_closed(options, has_name):
     if not has_name:
@@ -590,6 +631,17 @@ def test_a_connection_whose_proxy_does_not_reset_is_closed(
 ):
     monkeypatch.setattr(session_reset, "reset_connection", lambda _: is_acknowledged)
     assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)
+
+
+@mysql
+def test_lock_is_released_after_the_job_if_the_proxy_does_not_reset(monkeypatch):
+    monkeypatch.setattr(session_reset, "reset_connection", lambda _: True)
+
+    def work():
+        assert run(fetch, "SELECT GET_LOCK(DATABASE(), 0)") == Succeeded("[[1]]")
+        return sessions.get_driver_connection(connections["default"])
+
+    assert in_worker(work) is None
 
 
 @mysql
@@ -650,6 +702,7 @@ def account(options):
 
 
 @mysql
+@pytest.mark.usefixtures("statements")
 @pytest.mark.parametrize("is_default", [False, True])
 def test_role_is_restored(account, is_default):
     user, role = account
@@ -658,6 +711,14 @@ def test_role_is_restored(account, is_default):
         execute(f"SET DEFAULT ROLE {role} {word} {user}")
     change = f"SET ROLE {'NONE' if is_default else role}"
     assert_does_not_leak(lambda: execute(change), "SELECT CURRENT_ROLE()")
+
+
+@mysql
+def test_init_command_does_not_run_with_the_role_of_the_previous_job(account, options):
+    options["init_command"] = "SET @role = CURRENT_ROLE()"
+    assert_does_not_leak(
+        lambda: execute(f"SET ROLE {account[1]}"), "SELECT @role, CURRENT_ROLE()"
+    )
 
 
 @mysql
