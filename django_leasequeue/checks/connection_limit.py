@@ -98,7 +98,8 @@ def count_max_connections(
 
     This assumes that a job uses one connection to this database at a time.
     """
-    pool = get_pool_sizes(connection.settings_dict["OPTIONS"].get("pool"))
+    # Read the project's settings, since those of a worker's own connection omit the pool.
+    pool = get_pool_sizes(connections.settings[connection.alias]["OPTIONS"].get("pool"))
     listeners = int(
         conf.notify
         and db.can_listen(connection)
