@@ -17,7 +17,10 @@ def test_examples(manual, monkeypatch, settings, rf, admin_user):
     page = manual("async.md")
     url = "https://example.com/orders"
     page.shop.models.Seller.objects.update(webhook_url=url)
-    page.run()
+    for block in page.blocks():
+        # tests/crash/test_async_pool.py runs this recipe, which needs PostgreSQL.
+        if "Many jobs on few connections" not in block.headings:
+            block.run()
     payload = {"order": 42, "sku": "TEA-7", "quantity": 2}
     stream.assert_called_once_with("POST", url, json=payload)
 

@@ -528,7 +528,9 @@ def default_parts(database, *, is_matrix=False):
     if server_kind(database) != "mariadb":
         parts["kills"] = [*CONNECTION_LOSS_TESTS, *_test_paths("crash", "preload")]
         if server_kind(database) == "postgres":
-            parts["kills"] += _test_paths("crash", "atomic_steps", "platforms")
+            parts["kills"] += _test_paths(
+                "crash", "async_pool", "atomic_steps", "platforms"
+            )
         if server_kind(database) == "postgres" or is_matrix:
             parts["kills"] += FULL_OR_READ_ONLY_SERVER_TESTS
     return parts if is_matrix else _without_matrix_only_tests(parts, database)

@@ -1,12 +1,13 @@
 """Tests for reusing a worker thread's database connections between jobs."""
 
+import json
 import os
 import select
 from queue import Empty, SimpleQueue
 from unittest import mock
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import close_old_connections, connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from django_leasequeue.outcomes import Succeeded
@@ -249,6 +250,20 @@ def test_a_forked_process_does_not_get_the_kept_connection():
 
     first, second = get_driver_connections(write, fork)
     assert first is second
+
+
+@pytest.mark.parametrize(
+    ("close", "is_kept"),
+    [(close_old_connections, True), (lambda: connection.close(), False)],
+    ids=["close_old_connections", "close"],
+)
+def test_only_close_disconnects_during_a_job(close, is_kept):
+    def task():
+        write()
+        close()
+        return sessions.get_driver_connection(connections["default"]) is not None
+
+    assert in_worker(lambda: run(task)) == Succeeded(json.dumps(is_kept))
 
 
 def test_close_closes_a_kept_connection():
