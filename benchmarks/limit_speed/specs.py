@@ -8,9 +8,10 @@ def build_specs(task, workload: Workload, count: int) -> list:
     """Return the specs of `count` jobs of the task, numbered from 0."""
     if workload.has_rate:
         task = task.using(rate=Rate("api", RATE_LIMIT, per=RATE_PERIOD_SECONDS))
+    shared = [Concurrency("second", workload.limit)] if workload.has_second_key else []
     tasks = [
-        task.using(concurrency=Concurrency(workload.key(number), workload.limit))
-        for number in range(workload.keys)
+        task.using(concurrency=[Concurrency(workload.key(n), workload.limit), *shared])
+        for n in range(workload.keys)
     ] or [task]
     specs = [tasks[number % len(tasks)].spec(number) for number in range(count)]
     return chain(*specs) if workload.is_chain else specs

@@ -32,12 +32,14 @@ class Workload:
     """A backlog of jobs that each insert a row.
 
     The jobs take turns among `keys` concurrency keys, which each have this `limit`.
+    With `has_second_key`, all jobs also share another key of that limit.
     With `as_steps`, the links of a chain are the steps of a single job.
     """
 
     keys: int = 0
     limit: int = 1
     has_rate: bool = False
+    has_second_key: bool = False
     is_chain: bool = False
     as_steps: bool = False
 
@@ -58,11 +60,14 @@ WORKLOADS = {
     "one key of limit 1": Workload(keys=1),
     "a rate that has room": Workload(has_rate=True),
     "50 keys and a rate": Workload(keys=50, has_rate=True),
+    "one key of limit 1 and a rate": Workload(keys=1, has_rate=True),
+    "two keys": Workload(keys=1, has_second_key=True),
     "a link of a chain": Workload(is_chain=True),
 }
-# Steps are the usual way to write a sequence in DBOS, so they are compared as well.
 PEER_WORKLOADS = {
-    **WORKLOADS,
+    # The adapters of the other queues give a job at most one key.
+    **{name: load for name, load in WORKLOADS.items() if not load.has_second_key},
+    # Steps are the usual way to write a sequence in DBOS, so they are compared as well.
     "a step of one job": Workload(is_chain=True, as_steps=True),
 }
 
