@@ -312,8 +312,11 @@ class LimitEnforcer:
         lines.save()
         self.has_blocked_or_woken_jobs |= lines.has_blocked_or_woken_jobs
         for name, used in lines.used_slots_by_key.items():
-            kept = len(self._locked_slots_by_key[name].rival_ids_ahead)
-            self._used_slots_by_key[name] = used - kept
+            state = self._locked_slots_by_key[name]
+            # The jobs that this claim starts can't end before its commit. So if only they
+            # use the key's slots, nothing needs to be read again.
+            if state.last_holder is not None or state.woken_job_ids:
+                self._used_slots_by_key[name] = used - len(state.rival_ids_ahead)
         return admitted
 
     def _count_used_slots(self, key: str) -> int:

@@ -115,7 +115,7 @@ def _iter_candidates(rows: QuerySet[Job], job: Job) -> Iterator[QuerySet[Model, 
 
     # A job may wait in the line of any of its limits. Its entry outlasts a cancel or a change.
     entries = db.force_index(
-        slots.waiting_jobs_queryset(rows), waiting_lines.WAITING_JOB_INDEX_NAME
+        slots.waiting_jobs_queryset(rows), db.WAITING_JOB_INDEX_NAME
     ).order_by(*waiting_lines.WAITING_JOB_ORDERING)
     entry_job = rows.filter(pk=OuterRef("job")).order_by()
     entry_columns = [Subquery(entry_job.values_list(column)) for column in columns]

@@ -25,7 +25,7 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery, Value
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import get_waiting_line_id
+from django_leasequeue.concurrency import get_waiting_line_id, parse_limits
 from django_leasequeue.db import AWAITS_SLOT_INDEX_NAME
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.fields import decode_json_column
@@ -315,21 +315,55 @@ def _wake_jobs_per_concurrency_key(
     line_ids = [get_waiting_line_id(key) for key in counts]
     # If the database refuses to update some rows, only the slower way can skip them.
     has_refused_rows = bool(db.get_unwritable_job_ids(rows.db))
-    key_rows = []
+    key_rows, woken_lines = [], set[str]()
     if not has_refused_rows:
         try:
             key_rows = statements.wake_next_jobs(counts, line_ids)
+            woken_lines = {
+                row.key
+                for row in key_rows
+                if row.has_jobs_in_line
+                and _wake_front_of_line(statements, row, counts[row.key])
+            }
         except Error as error:
             if not db.is_row_specific_error(error, connections[rows.db]):
                 raise
             has_refused_rows = True
     if has_refused_rows:
         key_rows = statements.read_awaited_keys(counts, line_ids)
-    if any(row.has_jobs_in_lines for row in key_rows):
-        mark_waiting_lines_as_due(rows, counts)
+    if keys := {row.key for row in key_rows if row.has_jobs_in_line} - woken_lines:
+        mark_waiting_lines_as_due(rows, keys)
     for row in sorted(key_rows):
         if row.first_queue != row.last_queue or (has_refused_rows and row.first_queue):
             _wake_jobs_in_each_queue(rows, row.key, counts[row.key])
+
+
+def _wake_front_of_line(
+    statements: db.LimitStatements, key_row: db.AwaitedKeyRow, count: int
+) -> bool:
+    """Wake the first `count` jobs in a key's waiting line, and return whether that worked.
+
+    This saves the two transactions that request and run a check of the line. No entry
+    changes, so the line needn't be locked. The claim of a woken job checks the line
+    anyway, and wakes any further jobs that can start.
+
+    So only jobs that will be claimed with this key qualify. An outdated entry, a locked
+    job, a full key or jobs in several queues need the check of the line.
+    """
+    holders = parse_slot_holders(decode_json_column(key_row.holders))
+    line_id = get_waiting_line_id(key_row.key)
+    front = statements.read_line_front(line_id, count, [pk for pk, _ in holders])
+    for jobs_ahead, entry in enumerate(front):
+        limits = parse_limits(decode_json_column(entry.limits)) if entry.limits else []
+        has_free_slot = any(
+            limit.waiting_line_id == line_id
+            and entry.used_slots + jobs_ahead < limit.limit
+            for limit in limits
+        )
+        if not (has_free_slot and entry.awaits_key and entry.is_in_last_queue):
+            return False
+    ids = [entry.job_id for entry in front]
+    return bool(ids) and statements.wake_jobs_in_line(ids) == len(ids)
 
 
 def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:

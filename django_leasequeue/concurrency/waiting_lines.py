@@ -10,6 +10,8 @@ recent start times.
   It is marked as Blocked.AWAITS_TURN_IN_LINE, so workers skip it.
 - Each line stores when it should next be checked. The first claim after that time
   "wakes" (unblocks) as many jobs from the front as the limit allows.
+- A job that frees a slot wakes the front of its key's line itself, or else makes the
+  line's check due (slots.py).
 - A woken job keeps its entry until it starts. So newer jobs can't overtake it, and
   checking a line twice is harmless.
 - If later jobs have taken another of its limits meanwhile, the job keeps its turn for a
@@ -28,7 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from django.db import connections
 from django.db.models import Q, QuerySet
@@ -78,9 +80,8 @@ _KEEPS_TURN = 0
 # A kept turn leaves a limit unused, so it lasts for only a part of the job's wait so far.
 # That part eventually outlasts any run that the job waits for.
 _KEPT_TURN_FRACTION, _MIN_KEPT_TURN_MICROS = 0.25, 10 * MICROS_PER_SECOND
-# The order of the jobs in a waiting line, and the index that provides it.
+# The order of the jobs in a waiting line.
 WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")
-WAITING_JOB_INDEX_NAME = "leasequeue_line_order"
 
 
 class MissingWaitingLinesError(Exception):
@@ -566,7 +567,7 @@ class LockedWaitingLines:
         """
         if line.has_waiting_jobs and queue not in line.first_entries_by_queue:
             count = MAX_WOKEN_JOBS + self._candidate_job_count
-            entries = _read_entries(self._job_queryset, line.pk, count, queue=queue)
+            entries = _read_entries(self._job_queryset, line.pk, count, "=", queue)
             removed_ids = set(self._entry_ids_to_delete)
             line.first_entries_by_queue[queue] = {
                 entry.job: entry for _, entry in entries if entry.pk not in removed_ids
@@ -609,7 +610,7 @@ def _iter_first_entries_per_queue(
     queue.
     """
     queue = ""
-    while entries := _read_entries(rows, line_id, MAX_WOKEN_JOBS, queue__gt=queue):
+    while entries := _read_entries(rows, line_id, MAX_WOKEN_JOBS, ">", queue):
         queue = entries[0][0]
         yield [entry for name, entry in entries if name == queue], queue
         if len(entries) < MAX_WOKEN_JOBS and entries[-1][0] == queue:
@@ -617,14 +618,15 @@ def _iter_first_entries_per_queue(
 
 
 def _read_entries(
-    rows: QuerySet[Job], line_id: int, limit: int, **queues: str
+    rows: QuerySet[Job],
+    line_id: int,
+    count: int,
+    operator: Literal["=", ">"],
+    queue: str,
 ) -> list[tuple[str, _WaitingJobEntry]]:
-    """Return the first entries of the waiting line, as up to `limit` (queue, entry) pairs."""
-    entries = slots.waiting_jobs_queryset(rows).filter(line=line_id, **queues)
-    entries = entries.order_by(*WAITING_JOB_ORDERING)
-    entries = db.force_index(entries, WAITING_JOB_INDEX_NAME)
-    values = list(entries.values_list("queue", *_WaitingJobEntry._fields)[:limit])
-    return [(queue, _WaitingJobEntry(*entry)) for queue, *entry in values]
+    """Return the first entries of the waiting line, as up to `count` (queue, entry) pairs."""
+    values = db.LimitStatements(rows).read_entries(line_id, count, operator, queue)
+    return [(name, _WaitingJobEntry(*entry)) for name, *entry in values]
 
 
 def iter_next_job_ids(rows: QuerySet[Job], key: str) -> Iterator[int]:

@@ -105,6 +105,8 @@ from django_leasequeue.db.queries.inserts import (
 )
 from django_leasequeue.db.queries.limits import (
     AWAITS_SLOT_INDEX_NAME,
+    WAITING_JOB_INDEX_NAME,
+    AwaitedKeyRow,
     LimitStatements,
     LockedLineRow,
     LockedSlotsRow,

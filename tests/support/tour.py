@@ -20,6 +20,7 @@ from django_leasequeue.checks.servers import check_server_product
 from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.admin.action_requests import hidden_fields
+from tests.support.job_rows import claim, settle_with_retry
 from tests.support.old_snapshot import LONG_AGO, TrackingWorker
 
 ADMIN_URL = "/admin/leasequeue"
@@ -98,6 +99,14 @@ def dispatch_and_run():
     assert Job.objects.get(dedup_id="atomic").suppressed
     failing.refresh_from_db()
     assert failing.status == "failed"
+
+
+def wait_in_line():
+    specs = [double.using(concurrency=["a", "b"]).spec(n) for n in (1, 2)]
+    _, waiting = Job.objects.dispatch_many(specs)
+    settle_with_retry(*claim())
+    run_jobs()
+    assert waiting.job.wait(timeout=5) == 4
 
 
 def change_jobs():
@@ -194,6 +203,7 @@ def use_the_admin(client):
 def exercise_all_features(client):
     """Exercise every feature. `client` is a test client that is logged in as a superuser."""
     dispatch_and_run()
+    wait_in_line()
     change_jobs()
     send_signals()
     claim_as_under_an_old_snapshot()

@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from django.db.models import QuerySet
 
@@ -33,8 +33,9 @@ from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, to_sql_list
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# The table names of models.Slots and models.WaitingLine. This layer can't import the models.
+# The table names of Slots, WaitingLine and WaitingJob. This layer can't import the models.
 SLOTS_TABLE, LINE_TABLE = "leasequeue_slots", "leasequeue_waitingline"
+_ENTRY_TABLE = "leasequeue_waitingjob"
 # The database index of the jobs that wait for a slot. It is ordered by key, by queue,
 # and then in the order in which jobs are claimed.
 AWAITS_SLOT_INDEX_NAME = "leasequeue_awaits_slot"
@@ -46,6 +47,8 @@ _REVERSED_AWAITS_SLOT_ORDER = ", ".join(
     column.removesuffix(" DESC") if column.endswith(" DESC") else f"{column} DESC"
     for column in _AWAITS_SLOT_ORDER.split(", ")
 )
+# The database index that keeps the entries of each waiting line in order.
+WAITING_JOB_INDEX_NAME = "leasequeue_line_order"
 # Maximum number of keys whose jobs one statement wakes. SQLite allows 500 terms in a UNION.
 _MAX_KEYS_PER_WAKE = 200
 # On PostgreSQL, a claim holds an advisory lock for each row that it creates. All sessions
@@ -91,8 +94,23 @@ class AwaitedKeyRow(NamedTuple):
     last_queue: str | None
     # The limit of the first waiting job. It is only read on request.
     limit: int | None
-    # Whether jobs wait in any of the given waiting lines. The same in all rows.
-    has_jobs_in_lines: bool
+    # Whether jobs wait in the key's waiting line, if that is among the given lines.
+    has_jobs_in_line: bool
+
+
+class LineFrontRow(NamedTuple):
+    """An entry at the front of a concurrency key's waiting line."""
+
+    job_id: int
+    # The JSON text of the job's column. None unless the job is blocked, and a claim would
+    # find the job in the entry's queue once it is woken.
+    limits: str | None
+    # Whether the entry waits for this key, rather than saving its job's place.
+    awaits_key: bool
+    # For the first entry, this means that no job waits in another queue.
+    is_in_last_queue: bool
+    # The number of the key's jobs that are running. The same in all rows.
+    used_slots: int
 
 
 class LockedLineRow(NamedTuple):
@@ -132,9 +150,7 @@ class LimitStatements:
     ) -> list[LockedSlotsRow]:
         """Lock and return the rows of these keys, skipping any that are locked already."""
         sql = f"""
-            SELECT {self._locked_slots_columns}, {self._key} IN (
-                SELECT line.{self._key} FROM {LINE_TABLE} line {self._force_primary_key}
-                WHERE id {self._in_sql("ids", "bigint")} AND wake_at IS NOT NULL)
+            SELECT {self._locked_slots_columns}, {self._has_jobs_in_line}
             FROM {SLOTS_TABLE} {self._force_primary_key}
             WHERE {self._key} {self._in_sql("keys", "text")}
             ORDER BY {self._key} {self._for_update}
@@ -222,9 +238,7 @@ class LimitStatements:
         limit = self._waiting_jobs_sql("COALESCE(concurrency_limit, 1)", of_key)
         return f"""
             SELECT {self._key}, holders, ({first_queue} LIMIT 1), ({last_queue} LIMIT 1),
-                {f"({limit} LIMIT 1)" if with_limit else "NULL"},
-                EXISTS(SELECT 1 FROM {LINE_TABLE} {self._force_primary_key}
-                       WHERE id {self._in_sql("ids", "bigint")} AND wake_at IS NOT NULL)
+                {f"({limit} LIMIT 1)" if with_limit else "NULL"}, {self._has_jobs_in_line}
             FROM {SLOTS_TABLE} slots WHERE {self._key} {self._in_sql("keys", "text")}
         """
 
@@ -235,9 +249,7 @@ class LimitStatements:
 
         Locked rows are skipped, and so are keys whose jobs wait in several queues.
         """
-        needs_transaction = in_transaction(
-            self._connection
-        ) or not can_write_without_transaction(self._rows)
+        needs_transaction = self._needs_transaction
         if self._is_postgresql:
             with write_transaction(self._rows) if needs_transaction else nullcontext():
                 return self._read_and_wake(counts, line_ids, needs_transaction)
@@ -276,7 +288,7 @@ class LimitStatements:
             WITH awaited(key, holders, first_queue, last_queue) AS (
                 {self._awaited_keys_sql(with_limit=False)}
             ), woken AS (
-                UPDATE {self._statements.table} SET {self._wake_assignments}
+                UPDATE {self._statements.table} SET {self._wake_assignments(Blocked.NO)}
                 WHERE status = 'pending' AND id = ANY(ARRAY(
                     SELECT head.id FROM awaited
                     CROSS JOIN LATERAL ({first_jobs} LIMIT {count} {self._for_update}) head
@@ -299,22 +311,65 @@ class LimitStatements:
             f"SELECT id FROM ({first_jobs} LIMIT {count:d} {self._for_update}) head"
             for _, _, count in fronts
         )
-        table = f"{self._statements.table} {self._force_primary_key}"
-        if self._vendor == "mysql":
-            # With a subquery in the WHERE clause, MySQL would wait for locked rows, and
-            # MariaDB would scan the whole table.
-            sql = f"""
-                UPDATE ({ids}) free STRAIGHT_JOIN {table} ON {self._statements.table}.id = free.id
-                SET {self._wake_assignments} WHERE status = 'pending'
-            """
-        else:
-            sql = f"""
-                UPDATE {table} NOT INDEXED SET {self._wake_assignments}
-                WHERE status = 'pending' AND id IN ({ids})
-            """
-        self._execute(sql, [name for key, queue, _ in fronts for name in (key, queue)])
+        names = [name for key, queue, _ in fronts for name in (key, queue)]
+        self._execute(self._wake_sql(ids, Blocked.NO), names)
 
     # --- Waiting lines
+
+    def read_entries(
+        self, line_id: int, count: int, operator: Literal["=", ">"], queue: str
+    ) -> list[tuple[Any, ...]]:
+        """Return a line's first `count` entries in `queue` ("=") or in later queues (">")."""
+        rank, limit = map(self._connection.ops.quote_name, ("rank", "limit"))
+        sql = f"""
+            SELECT queue, {rank}, due, job, {limit}, awaits, id FROM {self._entries}
+            WHERE line = %(line)s AND queue {operator} %(queue)s
+            ORDER BY queue, {rank}, due, job LIMIT {count:d}
+        """
+        return self._statements.fetch(sql, {"line": line_id, "queue": queue})
+
+    def read_line_front(
+        self, line_id: int, count: int, holder_ids: Collection[int]
+    ) -> list[LineFrontRow]:
+        """Return the first `count` entries of a key's waiting line, without locking anything.
+
+        `holder_ids` are the jobs that may hold the key's slots.
+        """
+        statements = self._statements
+        jobs = f"{statements.table} {self._force_primary_key}"
+        rank = self._connection.ops.quote_name("rank")
+        # In a WHERE clause, the conditions on jobs could select an index of many rows.
+        sql = f"""
+            SELECT job,
+                (SELECT CASE WHEN status = 'pending' AND blocked = {Blocked.AWAITS_TURN_IN_LINE}
+                    AND queue = entry.queue AND run_at <= {statements.now_sql}
+                    AND {statements.not_expired_condition} THEN limits END
+                 FROM {jobs} WHERE id = entry.job),
+                awaits = line,
+                queue = (SELECT MAX(queue) FROM {self._entries} WHERE line = %(line)s),
+                (SELECT COUNT(CASE WHEN status = 'running' THEN 1 END)
+                 FROM {jobs} WHERE id {self._in_sql("ids", "bigint")})
+            FROM {self._entries} WHERE line = %(line)s
+            ORDER BY queue, {rank}, due, job LIMIT {count:d}
+        """
+        values = {"line": line_id, "ids": statements.ids_as_parameter(holder_ids)}
+        return [LineFrontRow(*row) for row in self._fetch(sql, values)]
+
+    def wake_jobs_in_line(self, ids: Collection[int]) -> int:
+        """Unblock those of the jobs that wait in a line and aren't locked. Return their number."""
+        # CASE keeps the database from reading the index of all jobs that wait in lines.
+        unlocked = f"""
+            SELECT id FROM {self._statements.table} {self._force_primary_key}
+            WHERE id {self._in_sql("ids", "bigint")}
+                AND CASE WHEN blocked = {Blocked.AWAITS_TURN_IN_LINE} THEN 1 END = 1
+            LIMIT {len(ids)} {self._for_update}
+        """
+        sql = self._wake_sql(unlocked, Blocked.NOT_BLOCKED_WITH_LIMITS)
+        values = {"ids": self._statements.ids_as_parameter(ids)}
+        with (
+            write_transaction(self._rows) if self._needs_transaction else nullcontext()
+        ):
+            return self._statements.execute(sql, values)
 
     def lock_lines(
         self, ids: Collection[int], *, only_due: bool = False
@@ -380,8 +435,31 @@ class LimitStatements:
         return "FORCE INDEX (PRIMARY)" if self._vendor == "mysql" else ""
 
     @property
-    def _wake_assignments(self) -> str:
-        return f"blocked = {Blocked.NO}, unblocked_at = {self._statements.now_sql}"
+    def _entries(self) -> str:
+        hint = self._statements.index_hint(WAITING_JOB_INDEX_NAME)
+        return f"{_ENTRY_TABLE} entry {hint}"
+
+    @property
+    def _has_jobs_in_line(self) -> str:
+        return f"""{self._key} IN (
+            SELECT line.{self._key} FROM {LINE_TABLE} line {self._force_primary_key}
+            WHERE id {self._in_sql("ids", "bigint")} AND wake_at IS NOT NULL)"""
+
+    def _wake_assignments(self, state: Blocked) -> str:
+        return f"blocked = {state}, unblocked_at = {self._statements.now_sql}"
+
+    def _wake_sql(self, ids: str, state: Blocked) -> str:
+        """Return an UPDATE that unblocks the jobs which the query `ids` selects and locks."""
+        table = self._statements.table
+        change = f"SET {self._wake_assignments(state)} WHERE status = 'pending'"
+        if self._vendor == "mysql":
+            # With a subquery in the WHERE clause, MySQL would wait for locked rows, and
+            # MariaDB would scan the whole table.
+            join = f"STRAIGHT_JOIN {table} {self._force_primary_key}"
+            return f"UPDATE ({ids}) free {join} ON {table}.id = free.id {change}"
+        if self._is_postgresql:
+            return f"UPDATE {table} {change} AND id = ANY(ARRAY({ids}))"
+        return f"UPDATE {table} NOT INDEXED {change} AND id IN ({ids})"
 
     def _in_sql(self, parameter: str, postgresql_type: str) -> str:
         """Return the operator and operand that compare a column with a list parameter."""
@@ -405,6 +483,12 @@ class LimitStatements:
         """
 
     # --- Executing statements
+
+    @property
+    def _needs_transaction(self) -> bool:
+        """Whether a single write needs a savepoint, or another isolation level."""
+        is_nested = in_transaction(self._connection)
+        return is_nested or not can_write_without_transaction(self._rows)
 
     def _strings(self, values: Collection[str]) -> object:
         return self._statements.strings_as_parameter(sorted(values))

@@ -91,7 +91,7 @@ def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
     places = slots.waiting_jobs_queryset(rows).order_by(
         "line", *waiting_lines.WAITING_JOB_ORDERING
     )
-    places = db.force_index(places, waiting_lines.WAITING_JOB_INDEX_NAME)
+    places = db.force_index(places, db.WAITING_JOB_INDEX_NAME)
     ids |= _sample_ids_per_key(places, "line", "job", -1)
     waits = dependencies.get_group_wait_queryset(rows).order_by("group", "job_id")
     ids |= _sample_ids_per_key(

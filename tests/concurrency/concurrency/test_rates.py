@@ -6,14 +6,14 @@ from datetime import timedelta
 import pytest
 from django.db import connection
 
-from django_leasequeue import Rate
+from django_leasequeue import Concurrency, Rate, db
 from django_leasequeue.concurrency import waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer
 from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
 from tests.support.helpers import eventually, in_thread, paused, together
-from tests.support.job_rows import claim, ids
+from tests.support.job_rows import claim, ids, isolation, locked
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -108,12 +108,15 @@ def test_claim_does_not_wait_for_another_claim_with_same_new_limit(limit, other_
     assert claim() == []
 
 
+@pytest.fixture
+def no_periodic_check(monkeypatch):
+    """Disable the periodic check of waiting lines, which would also find a free slot."""
+    for name in ("MIN_POLL_INTERVAL", "MAX_POLL_INTERVAL"):
+        monkeypatch.setattr(waiting_lines, name, 3600 * waiting_lines.MICROS_PER_SECOND)
+
+
 @requires_row_locks
-def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
-    # Disable the waiting line's periodic check, which would also find the free slot.
-    monkeypatch.setattr(
-        waiting_lines, "MIN_POLL_INTERVAL", 3600 * waiting_lines.MICROS_PER_SECOND
-    )
+def test_slot_freed_while_job_joins_waiting_line(no_periodic_check):
     dispatch(concurrency=["a", "b"])
     [holder] = claim()
     waiting = dispatch(concurrency=["b", "a"])
@@ -129,6 +132,91 @@ def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
         pause.resume()
         assert other.result() == []
     assert ids(claim()) == [waiting]
+
+
+def fill_line(count, limit=1):
+    """Dispatch jobs with a key and a rate. Return the started jobs and the others' ids."""
+    options = {"concurrency": Concurrency("a", limit), "rate": Rate("k", 99, per=3600)}
+    pks = [dispatch(**options) for _ in range(count)]
+    return claim(), pks[limit:]
+
+
+@requires_row_locks
+def test_slot_freed_while_claim_starts_another_job_of_the_key(no_periodic_check):
+    """The outcome can neither wake the job that is starting, nor lock the line."""
+    (first, second), waiting = fill_line(4, limit=2)
+    settle(first)
+    with (
+        paused(LimitEnforcer, "select_startable_jobs", after=True) as pause,
+        in_thread(lambda: claim(1)) as other,
+    ):
+        pause.wait()
+        settle(second)
+        pause.resume()
+        assert ids(other.result()) == waiting[:1]
+    assert ids(claim()) == waiting[1:]
+
+
+def test_two_outcomes_that_choose_the_same_job_wake_two_jobs(no_periodic_check):
+    (first, second), waiting = fill_line(5, limit=2)
+    with (
+        paused(db.LimitStatements, "wake_jobs_in_line") as pause,
+        in_thread(lambda: settle(first)) as other,
+    ):
+        pause.wait()
+        settle(second)
+        pause.resume()
+        other.result()
+    assert WaitingLine.objects.filter(wake_at__lte=db.DatabaseNow()).exists()
+    assert ids(claim()) == waiting[:2]
+
+
+def test_job_is_cancelled_just_before_it_is_woken(no_periodic_check):
+    # A cancel reports only the job's first key.
+    dispatch(concurrency="a")
+    [holder] = claim()
+    first, second = (dispatch(concurrency=[key, "a"]) for key in "bc")
+    assert claim() == []
+    with (
+        paused(db.LimitStatements, "wake_jobs_in_line") as pause,
+        in_thread(lambda: settle(holder)) as other,
+    ):
+        pause.wait()
+        assert Job.objects.get(pk=first).cancel()
+        pause.resume()
+        other.result()
+    assert ids(claim() + claim()) == [second]
+
+
+@requires_row_locks
+def test_outcome_does_not_wait_for_locked_job_at_front_of_line(no_periodic_check):
+    [holder], waiting = fill_line(3)
+    with (
+        locked([Job.objects.get(pk=waiting[0])]),
+        in_thread(lambda: settle(holder)) as other,
+    ):
+        other.result()
+    assert ids(claim()) == waiting[:1]
+
+
+@requires_row_locks
+@pytest.mark.parametrize("level", ["read committed", "repeatable read"])
+def test_outcome_wakes_job_despite_open_dispatch_and_locked_line(
+    no_periodic_check, level
+):
+    [holder], waiting = fill_line(3)
+
+    def end_holder():
+        with isolation(level):
+            settle(holder)
+
+    with caller() as slow:
+        slow.begin()
+        slow.do(dispatch, concurrency="a", rate=Rate("k", 99, per=3600), priority=1)
+        slow.do(lambda: list(WaitingLine.objects.select_for_update()))
+        with in_thread(end_holder) as other:
+            other.result()
+    assert ids(claim()) == waiting[:1]
 
 
 @requires_row_locks

@@ -7,7 +7,7 @@ import pytest
 
 from django_leasequeue import Concurrency, Rate, db
 from django_leasequeue.clock import now
-from django_leasequeue.concurrency import waiting_lines
+from django_leasequeue.concurrency import slots, waiting_lines
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.testing import moving_clock
@@ -62,6 +62,12 @@ def claim_before_lines_are_checked(queues="*"):
         return claim_once(queues).jobs
 
 
+def settle_and_request_check(job):
+    """Settle the job as if it couldn't wake the front of its waiting line itself."""
+    with mock.patch.object(slots, "_wake_front_of_line", return_value=False):
+        settle_with_retry(job)
+
+
 def crash(job):
     Job.objects.release(job.token, [job.id], death="killed")
 
@@ -73,13 +79,28 @@ def test_slot_is_kept_for_job_in_waiting_line(dispatch, options, queue):
     [running] = claim()
     earlier, later = dispatch(**options, queue=queue), dispatch(**A)
     assert claim() == []
-    settle_with_retry(running)
+    settle_and_request_check(running)
     assert claim_before_lines_are_checked() == []
     assert "kept for an earlier job" in str(Job.objects.get(pk=later).why()[0])
     for pk in (earlier, later):
         [running] = claim()
         assert running.id == pk
         settle_with_retry(running)
+
+
+@pytest.mark.parametrize("queue", ["default", "other"])
+@pytest.mark.parametrize("options", KINDS[1:])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_earlier_of_two_woken_jobs_gets_the_slot(dispatch, options, queue, is_first):
+    dispatch(**A)
+    [running] = claim()
+    kinds = [{**options, "queue": queue}, A]
+    pks = [dispatch(**kind) for kind in (kinds if is_first else reversed(kinds))]
+    assert claim() == []
+    for pk in pks:
+        settle_with_retry(running)
+        [running] = claim_before_lines_are_checked()
+        assert running.id == pk
 
 
 @pytest.mark.parametrize("later_options", KINDS)
@@ -142,7 +163,7 @@ def rivals(dispatch):
     [running] = claim()
     pks = dispatch(**BOTH, queue="other"), dispatch(**A)
     assert claim() == []
-    settle_with_retry(running)
+    settle_and_request_check(running)
     return pks
 
 
@@ -162,15 +183,19 @@ def test_no_slot_is_kept_for_unserved_or_less_preferred_queue(rivals, queues):
 @pytest.mark.parametrize(
     ("other", "options"), [(B, BOTH), ({"rate": RATE}, {**A, "rate": RATE})]
 )
-def test_slot_passes_on_if_earlier_job_needs_another_limit(dispatch, other, options):
+@pytest.mark.parametrize("settle", [settle_with_retry, settle_and_request_check])
+def test_slot_passes_on_if_earlier_job_needs_another_limit(
+    dispatch, other, options, settle
+):
     dispatch(**A)
     [running] = claim()
     dispatch(**options)
     later = dispatch(**A)
     assert claim() == []
     assert [dispatch(**other, priority=1)] == ids(claim())
-    settle_with_retry(running)
-    assert claim_before_lines_are_checked() == []
+    settle(running)
+    if settle is settle_and_request_check:
+        assert claim_before_lines_are_checked() == []
     assert ids(claim()) == [later]
 
 

@@ -301,6 +301,20 @@ def test_next_jobs_for_concurrency_key_are_read_in_index_order(counts):
             assert indexes == {"leasequeue_awaits_slot"}, statement
 
 
+def test_front_of_waiting_line_is_read_in_index_order():
+    """The cost doesn't depend on the length of the line."""
+    jobs = Job.objects.using("other")
+    task = add.using(concurrency=["x", "y"], queue="lined")
+    jobs.dispatch_many([task.spec(1, 2)] * 1000)
+    [running] = claim(1000, "lined", using="other", expired=False)
+    with capture_query_plans("other") as seen:
+        jobs.settle([(running, Succeeded("3"))])
+    assert jobs.pending().filter(queue="lined", blocked=4).count() == 1
+    assert_cheap(seen)
+    assert not any(statement.has_sort for statement in seen), seen
+    assert_written_by_key(seen)
+
+
 @pytest.mark.parametrize("keys", [["full"], ["full", "idle"]], ids=len)
 def test_locking_a_key_reads_only_its_first_waiting_job(keys):
     statements = LimitStatements(Job.objects.using("other"))

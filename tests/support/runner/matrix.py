@@ -80,6 +80,7 @@ SQL_TESTS = _test_paths(
     "concurrency/limits_statements",
     "concurrency/rates",
     "concurrency/rivals",
+    "concurrency/waiting_lines",
     "db/locks",
     "db/queries/inserts",
     "db/queries/lanes",

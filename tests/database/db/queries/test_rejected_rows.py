@@ -6,8 +6,9 @@ import pytest
 from django.db import Error, connection, transaction
 
 from django_leasequeue.concurrency import slots
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.db.queries import rejected_rows
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked, Status
@@ -114,6 +115,17 @@ def test_unblocking_skips_rejected_row():
     Job.objects.filter(group=None, pk=after[1].pk).update(blocked=Blocked.AWAITS_GROUP)
     Job.objects.start_after_groups()
     assert ids(claim()) == [after[1].pk]
+
+
+def test_outcome_requests_check_of_line_whose_first_job_is_rejected():
+    task = tasks.add.using(concurrency=["a", "b"])
+    _, bad = (task.dispatch(1, 1).job for _ in range(2))
+    [running] = claim()
+    Job.objects.filter(pk=bad.pk).update(group=REJECTED_GROUP)
+    WaitingLine.objects.exclude(wake_at=None).update(wake_at=DatabaseNow(3600))
+    Job.objects.settle([(running, Succeeded("2"))])
+    assert row(running)["status"] == Status.SUCCEEDED
+    assert WaitingLine.objects.filter(wake_at__lte=DatabaseNow()).exists()
 
 
 def create_jobs_with_shared_token():
