@@ -425,7 +425,16 @@ class LockedWaitingLines:
         `front` has the first entries of that queue in the limit's waiting line. Return
         when to check the line again, and whether any job was unblocked.
         """
-        capacity = self._count_startable_jobs(line, [entry.limit for entry in front])
+        limits = [entry.limit for entry in front]
+        if (
+            line.rate_window is None
+            and line.used_at == self._now_micros
+            and self._count_used_slots(line.key) >= max(limits)
+        ):
+            # The key was used just now, and has room for none of these jobs. So outdated
+            # entries delay none of them, and can stay until the next check.
+            return self._get_next_poll_time(line), False
+        capacity = self._count_startable_jobs(line, limits)
         # If the jobs just unblocked here were then blocked by another limit, the next
         # ones probably will be too. So unblock more jobs than this limit has room for.
         # Otherwise, a job that could start might wait a long time behind thousands that
@@ -464,11 +473,7 @@ class LockedWaitingLines:
             # start, but nothing reports that. So also poll whenever the highest limit
             # in the line has room. If only part of the line was read, assume the
             # highest possible limit.
-            highest = (
-                max(entry.limit for entry in front)
-                if len(front) < MAX_WOKEN_JOBS
-                else MAX_INTEGER
-            )
+            highest = max(limits) if len(front) < MAX_WOKEN_JOBS else MAX_INTEGER
             times.append(
                 max(
                     self._get_next_start_time(line, highest),

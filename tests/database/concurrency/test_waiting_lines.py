@@ -180,6 +180,31 @@ def test_claim_of_woken_job_wakes_jobs_with_higher_limit():
     assert ids(claim_all())[1:] == others
 
 
+def test_outdated_entry_does_not_hold_up_job_with_higher_limit():
+    _, first, cancelled = dispatch(3)
+    running = claim()
+    [last] = dispatch(1, Concurrency("a", 2))
+    assert claim() == []
+    Job.objects.filter(pk=cancelled).cancel()
+    settle(running)
+    assert ids(claim() + claim_all()) == [first, last]
+
+
+def test_periodic_check_looks_past_the_entries_that_a_claim_reads(monkeypatch):
+    monkeypatch.setattr(waiting_lines, "MAX_WOKEN_JOBS", 2)
+    _, first, *cancelled = dispatch(4)
+    running = claim()
+    [last] = dispatch(1, Concurrency("a", 2))
+    assert claim() == []
+    Job.objects.filter(pk__in=cancelled).cancel()
+    settle(running)
+    assert ids(claim()) == [first]
+    WaitingLine.objects.exclude(wake_at=None).update(
+        wake_at=db.DatabaseNow(-1), used_at=db.DatabaseNow(-HOUR)
+    )
+    assert ids(claim_all()) == [last]
+
+
 @pytest.mark.django_db(transaction=True)
 def test_outcome_in_transaction_wakes_job_after_commit():
     _, first, _ = dispatch(3)
