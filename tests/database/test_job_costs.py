@@ -16,7 +16,7 @@ from django_leasequeue import Rate, chain
 from django_leasequeue.backoff import Fixed
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Step
-from tests.support.job_rows import temporary_task
+from tests.support.job_rows import claim, settle_with_retry, temporary_task
 from tests.support.statement_log import StatementLog
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -37,7 +37,7 @@ DISPATCH = {
 # The claim, the run and the outcome of one job of a backlog, without prefetching.
 RUN = {
     "plain":  [(3, 2),     (7, 2),     (7, 2),     (3, 2)],
-    "atomic": [(5, 2),     (12, 2),    (12, 2),    (4, 2)],
+    "atomic": [(5, 2),     (11, 2),    (11, 2),    (4, 2)],
     "async":  [(3, 2),     (7, 2),     (7, 2),     (3, 2)],
     "key":    [(9, 3),     (11, 2),    (11, 2),    (10, 2)],
     "rate":   [(7, 2),     (9, 2),     (9, 2),     (8, 2)],
@@ -46,7 +46,7 @@ RUN = {
     # A run that fails, and leaves the job pending.
     "retry":  [(5, 2),     (7, 2),     (7, 2),     (6, 2)],
     # A task that sends one query, after which the worker resets the session.
-    "query":  [(5, 2),     (12, 2),    (12, 2),    (4, 2)],
+    "query":  [(5, 2),     (11, 2),    (11, 2),    (4, 2)],
     # Each further step of a job.
     "step":   [(1, 1),     (1, 1),     (1, 1),     (1, 1)],
     # A job with a loop of two items, and a step for each.
@@ -57,6 +57,11 @@ RUN = {
     "sleep":  [(9, 3),     (11, 3),    (11, 3),    (11, 3)],
     "wake":   [(8, 3),     (12, 3),    (12, 3),    (9, 3)],
 }
+# The same for a job that has waited in the line of a busy key, and has a rate or two keys.
+RUN_FROM_LINE = {
+    "a rate": [(17, 4),    (19, 3),    (19, 3),    (18, 3)],
+    "2 keys": [(17, 4),    (19, 3),    (19, 3),    (18, 3)],
+}
 # fmt: on
 LAPS = 10
 
@@ -65,6 +70,8 @@ OPTIONS = {
     "retry": {"max_attempts": 2, "backoff": Fixed(3600)},
     "key": {"concurrency": "key"},
     "rate": {"rate": Rate("api", 100_000, per=60)},
+    "a rate": {"concurrency": "key", "rate": Rate("api", 100_000, per=60)},
+    "2 keys": {"concurrency": ["key", "other"]},
     "step": {"takes_context": True},
     "loop": {"takes_context": True},
     "item": {"takes_context": True},
@@ -163,6 +170,17 @@ def test_run(kind, task, log):
     status = "pending" if kind == "retry" else "succeeded"
     assert Job.objects.filter(attempts=1, status=status).count() == count
     check_cost(RUN, kind, log)
+
+
+@pytest.mark.parametrize("kind", RUN_FROM_LINE)
+def test_run_from_waiting_line(kind, task, log):
+    Job.objects.dispatch_many([task.spec() for _ in range(2 * LAPS)])
+    # A worker with one thread would never try a second job, so none would join the line.
+    [first] = claim()
+    settle_with_retry(first)
+    log.run_worker(LAPS)
+    assert Job.objects.filter(status="succeeded").count() == 1 + LAPS
+    check_cost(RUN_FROM_LINE, kind, log)
 
 
 @pytest.mark.parametrize("kind", ["sleep"])
