@@ -140,6 +140,8 @@ class Executor:
             and options.suspects != "only"
         )
         self._prefetch_estimator = PrefetchEstimator()
+        # The number of jobs in the last claim if all were async, or else 0.
+        self._last_async_claim_size = 0
         # The runs whose task is currently executing, in a thread or a coroutine.
         self._active_runs: set[Run] = set()
         # Each started job is recorded in a fixed-size table in shared memory, for the
@@ -212,11 +214,10 @@ class Executor:
         # capacity is negative while jobs are waiting to start.)
         self._min_free_capacity_to_claim = 1 - prefetch // 2
         free = self.free_capacity
-        return (
-            min(free + prefetch, MAX_JOBS_PER_CLAIM)
-            if free >= self._min_free_capacity_to_claim
-            else 0
-        )
+        if free < self._min_free_capacity_to_claim:
+            return 0
+        extra = max(prefetch, self._get_extra_async_count())
+        return min(free + extra, MAX_JOBS_PER_CLAIM)
 
     @property
     def _holds_too_many_jobs(self) -> bool:
@@ -247,6 +248,19 @@ class Executor:
         )
         return self._prefetch_estimator.get_prefetch_count(min(fractions))
 
+    def _get_extra_async_count(self) -> int:
+        """Return how many more jobs to claim than there are threads, if only async jobs run.
+
+        Any due job may need a thread. But if every claim were limited by the threads, a
+        distant database would leave most coroutines idle. A sync job that then finds no
+        free thread counts as prefetched.
+        """
+        threads, coroutines = self._thread_pool, self._coroutine_pool
+        if not self._can_prefetch or threads.free_capacity < threads.capacity:
+            return 0
+        spare_coroutines = max(coroutines.free_capacity - threads.capacity, 0)
+        return min(self._last_async_claim_size, spare_coroutines)
+
     def start_jobs(self, jobs: list[ClaimedJob], batch_seconds: float = 0) -> list[Run]:
         """Queue claimed jobs for execution, or release them if this process is stopping.
 
@@ -269,6 +283,7 @@ class Executor:
         async_runs: list[Run] = []
         for run in runs:
             (async_runs if run.is_async else sync_runs).append(run)
+        self._last_async_claim_size = 0 if sync_runs else len(async_runs)
         if async_runs:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)

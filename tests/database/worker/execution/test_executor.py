@@ -269,6 +269,52 @@ def test_fast_jobs_are_prefetched_and_slow_jobs_are_not(
     eventually(lambda: working.executor.get_max_jobs_to_claim() > 100)
 
 
+@pytest.fixture
+def async_worker(request, monkeypatch):
+    """Yield a harness with two threads, twelve coroutines and the given prefetch option."""
+    # Make every job count as slow, so that none is prefetched for being quick.
+    monkeypatch.setattr(claimer, "PREFETCH_SECONDS", -1)
+    prefetch = getattr(request, "param", True)
+    working = ExecutorHarness(threads=2, async_tasks=12, prefetch=prefetch)
+    yield working
+    working.executor.close(60, working.executor.abandon_running_jobs(release=True))
+
+
+def start_async_jobs(working, announcement, count):
+    """Start async jobs that keep waiting, and return the size of the next claim."""
+    for _ in range(count):
+        worker_tasks.announce_then_wait_async.dispatch(announcement.path)
+    working.start_all()
+    return working.executor.get_max_jobs_to_claim()
+
+
+@pytest.mark.parametrize(
+    ("async_worker", "sizes"),
+    [(True, [4, 6, 1]), (False, [2, 2, 1])],
+    ids=["prefetch", "no prefetch"],
+    indirect=["async_worker"],
+)
+def test_claims_of_async_jobs_outgrow_the_threads(async_worker, announcement, sizes):
+    assert [start_async_jobs(async_worker, announcement, n) for n in (2, 4, 5)] == sizes
+
+
+def test_claims_fit_the_threads_while_a_sync_job_runs(async_worker, announcement):
+    finish = threading.Event()
+    with temporary_task(lambda: finish.wait(DEADLINE), name="tests.sync") as task:
+        task.dispatch()
+        async_worker.start_all()
+        size = start_async_jobs(async_worker, announcement, 2)
+        finish.set()
+    assert size == 1
+
+
+def test_claims_fit_the_threads_after_a_mixed_claim(async_worker, announcement):
+    tasks.add.dispatch(1, 1)
+    start_async_jobs(async_worker, announcement, 2)
+    eventually(lambda: async_worker.executor.free_capacity == 2)
+    assert async_worker.executor.get_max_jobs_to_claim() == 2
+
+
 def test_tenant_that_a_task_leaves_does_not_reach_the_workers_connections(monkeypatch):
     local, tenants = threading.local(), []
 
