@@ -1,6 +1,7 @@
 """A loopback proxy that simulates a distant server and counts the round trips to it."""
 
 import contextlib
+import select
 import selectors
 import socket
 import threading
@@ -19,26 +20,31 @@ class DelayingProxy:
     """
 
     def __init__(self, host: str, port: int) -> None:
-        self.round_trips = 0
+        self.round_trips = self.accepted_count = 0
         self._target = (host, port)
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
         self.port = self._listener.getsockname()[1]
         self._peers: dict[socket.socket, socket.socket] = {}
         # Maps each client's socket to whether the client is waiting for a reply.
         self._is_waiting: dict[socket.socket, bool] = {}
         # (due time, client's socket, data), in order. Empty data closes the connection.
         self._delayed: deque[tuple[float, socket.socket, bytes]] = deque()
-        # Unlike select(), epoll would round each timeout up to a whole millisecond.
-        self._selector = selectors.SelectSelector()
+        self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._is_closing = False
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
 
+    @property
+    def open_count(self) -> int:
+        """The number of clients that are connected."""
+        return len(self._is_waiting)
+
     def close(self) -> None:
         """Stop forwarding and close all connections."""
         self._is_closing = True
         self._thread.join()
+        self._selector.close()
         for sock in (self._listener, *self._peers):
             sock.close()
 
@@ -47,7 +53,9 @@ class DelayingProxy:
             timeout = (
                 self._delayed[0][0] - time.perf_counter() if self._delayed else 0.1
             )
-            for key, _ in self._selector.select(timeout):
+            # Unlike select(), epoll would round the timeout up to a whole millisecond.
+            select.select([self._selector], [], [], max(timeout, 0))
+            for key, _ in self._selector.select(0):
                 if key.fileobj is self._listener:
                     self._accept()
                 elif key.fileobj in self._peers:
@@ -57,6 +65,7 @@ class DelayingProxy:
 
     def _accept(self) -> None:
         client, _ = self._listener.accept()
+        self.accepted_count += 1
         server = socket.create_connection(self._target)
         self._peers |= {client: server, server: client}
         self._is_waiting[client] = False

@@ -12,7 +12,8 @@ figures only within one run. The run fails if a job runs twice.
     drain 1, 2  throughput of one worker, and of a worker with twice the processes
     pick-up     latency from the return of a dispatch to the start of its job
 
-For limits and chains, see `python -m benchmarks.peers.limits`.
+For limits and chains, see `python -m benchmarks.peers.limits`, and for jobs that wait for
+a web service, `python -m benchmarks.peers.waiting`.
 
 Examples:
 

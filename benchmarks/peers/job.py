@@ -2,12 +2,19 @@
 
 import os
 
+from asgiref.sync import sync_to_async
+from django.db import connection
+
+from benchmarks.peers.web_service import acall_web_service, call_web_service
 from benchmarks.record import record_run, record_start
 
 
 def work(number: int) -> None:
-    """Update the job's row with the ORM if REAL_JOBS is set, then record that the job ran."""
-    if "REAL_JOBS" in os.environ:
+    """Do the work that the environment selects, if any, then record that the job ran."""
+    if "WAITS_IN" in os.environ:
+        _read_row(number)
+        call_web_service()
+    elif "REAL_JOBS" in os.environ:
         # These imports are local because Celery imports its tasks before Django is set up.
         from django.db.models import F
 
@@ -15,6 +22,21 @@ def work(number: int) -> None:
 
         Row.objects.filter(pk=number).update(changes=F("changes") + 1)
     record_start(number)
+
+
+async def wait_in_event_loop(number: int, *, thread_sensitive: bool = True) -> None:
+    """Read the job's row and call the web service, then record that the job ran."""
+    await sync_to_async(_read_row, thread_sensitive=thread_sensitive)(number)
+    await acall_web_service()
+    record_start(number)
+
+
+def _read_row(number: int) -> None:
+    from benchmarks.peers.models import Row
+
+    Row.objects.get(pk=number)
+    if connection.settings_dict["OPTIONS"].get("pool"):
+        connection.close()
 
 
 def insert_row(number: int) -> None:

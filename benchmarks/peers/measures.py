@@ -19,8 +19,8 @@ from benchmarks.limit_speed.workloads import (
 )
 from benchmarks.peers.redis import Redis
 from benchmarks.peers.server import PostgresAdmin
-from benchmarks.peers.system import System
-from benchmarks.speed.workers import run_workers
+from benchmarks.peers.system import System, WorkerCommand
+from benchmarks.speed.workers import RunningWorkers, run_workers
 from django_leasequeue import clock
 
 # CONN_MAX_AGE for each "real" measure: Django's default, and persistent connections.
@@ -165,7 +165,26 @@ class SystemBenchmark:
         self._empty_queue("peers_insertedrow")
         self._run_client(name, count)
         self._server.analyze(self._db_settings)
-        db_settings, env, proxies = self._db_settings, self._worker_env(command), []
+        workers = self._run_workers(command, self._db_settings, is_distant)
+        with workers as (running, proxies):
+            figures = time_backlog(running, count, seconds, proxies)
+            running.stop()
+            with self._server.connect(self._db_settings) as connection:
+                rows = connection.execute("SELECT number FROM peers_insertedrow")
+                verify(workload, running.records, [number for (number,) in rows])
+        return figures
+
+    @contextlib.contextmanager
+    def _run_workers(
+        self,
+        command: WorkerCommand,
+        db_settings: dict[str, Any],
+        is_distant: bool,
+        **env: str,
+    ) -> Iterator[tuple[RunningWorkers, list[DelayingProxy]]]:
+        """Yield the running workers and, if they are distant, the proxies, PostgreSQL's first."""
+        env |= self._worker_env(command)
+        proxies = []
         with contextlib.ExitStack() as stack:
             if is_distant:
                 db_settings, proxy = stack.enter_context(distant_database(db_settings))
@@ -175,15 +194,10 @@ class SystemBenchmark:
                 stack.callback(proxy.close)
                 proxies.append(proxy)
                 env["REDIS"] = f"redis://127.0.0.1:{proxy.port}/0"
-            running = stack.enter_context(
-                run_workers(command.module, db_settings, command.count, env)
-            )
-            figures = time_backlog(running, count, seconds, proxies)
-            running.stop()
-            with self._server.connect(self._db_settings) as connection:
-                rows = connection.execute("SELECT number FROM peers_insertedrow")
-                verify(workload, running.records, [number for (number,) in rows])
-        return figures
+            with run_workers(
+                command.module, db_settings, command.count, env
+            ) as running:
+                yield running, proxies
 
     def _empty_queue(self, *other_tables: str) -> None:
         self._server.empty(self._db_settings, (*self.system.tables, *other_tables))

@@ -208,6 +208,21 @@ def test_peers_limits_benchmark():
 
 
 @pytest.mark.skipif(
+    settings.DATABASE != "postgres",
+    reason="The other queues are compared on PostgreSQL",
+)
+@pytest.mark.slow
+def test_peers_waiting_benchmark():
+    options = ["--only", "leasequeue, (threads$|async, pool)", "--processes", "1"]
+    table = run_benchmark(
+        "peers.waiting", *options, "--at-once=4", "--seconds=2"
+    ).stdout
+    rates = dict(re.findall(r"\n\| leasequeue, ([\w, ]+) \| (\d+) \|", table))
+    assert list(rates) == ["threads", "async, pool"], table
+    assert all(int(rate) > 0 for rate in rates.values())
+
+
+@pytest.mark.skipif(
     settings.DATABASE != "sqlite",
     reason="Runs on SQLite only; tests/admin checks each database's query plans",
 )

@@ -1,12 +1,21 @@
 """The benchmark tasks for django_leasequeue."""
 
-from benchmarks.peers.job import insert_row, work
+import os
+
+from benchmarks.peers.job import insert_row, wait_in_event_loop, work
 from django_leasequeue import task
 
+if os.environ.get("WAITS_IN") == "async":
 
-@task
-def noop(number):
-    work(number)
+    @task
+    async def noop(number):
+        await wait_in_event_loop(number)
+
+else:
+
+    @task
+    def noop(number):
+        work(number)
 
 
 @task

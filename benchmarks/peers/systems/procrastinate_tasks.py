@@ -4,7 +4,7 @@ import os
 
 from procrastinate.contrib.django import app
 
-from benchmarks.peers.job import insert_row, work
+from benchmarks.peers.job import insert_row, wait_in_event_loop, work
 from benchmarks.record import record_start
 
 if "IN_THREAD" in os.environ:
@@ -12,6 +12,13 @@ if "IN_THREAD" in os.environ:
     @app.task(name="noop")
     def noop(i):
         work(i)
+
+elif "WAITS_IN" in os.environ:
+
+    @app.task(name="noop")
+    async def noop(i):
+        # By default, the queries of all jobs would take turns in one thread.
+        await wait_in_event_loop(i, thread_sensitive=False)
 
 else:
 
