@@ -285,6 +285,8 @@ def start_async_jobs(working, announcement, count):
     for _ in range(count):
         worker_tasks.announce_then_wait_async.dispatch(announcement.path)
     working.start_all()
+    for _ in range(count):
+        announcement.wait()
     return working.executor.get_max_jobs_to_claim()
 
 
