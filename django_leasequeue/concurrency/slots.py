@@ -42,6 +42,9 @@ RETRY_SECONDS = 5.0
 # key. The job that it unblocked last may still be waiting for a free worker, and then
 # unblocking another wouldn't help.
 _MIN_WAKE_INTERVAL_SECONDS = 10.0
+# Waking a line directly takes two statements, whereas one transaction can request the
+# check of any number of lines.
+_MAX_LINES_WOKEN_DIRECTLY = 4
 # Seconds for which a concurrency key must be unused before its row is deleted.
 _PRUNE_AFTER_SECONDS = 3600.0
 # Maximum number of concurrency keys that periodic maintenance handles in one batch.
@@ -315,23 +318,22 @@ def _wake_jobs_per_concurrency_key(
     line_ids = [get_waiting_line_id(key) for key in counts]
     # If the database refuses to update some rows, only the slower way can skip them.
     has_refused_rows = bool(db.get_unwritable_job_ids(rows.db))
-    key_rows, woken_lines = [], set[str]()
+    key_rows, woken_keys = [], set[str]()
     if not has_refused_rows:
         try:
             key_rows = statements.wake_next_jobs(counts, line_ids)
-            woken_lines = {
-                row.key
-                for row in key_rows
-                if row.has_jobs_in_line
-                and _wake_front_of_line(statements, row, counts[row.key])
-            }
+            rows_with_line = [row for row in key_rows if row.has_jobs_in_line]
+            if len(rows_with_line) <= _MAX_LINES_WOKEN_DIRECTLY:
+                for row in rows_with_line:
+                    if _wake_front_of_line(statements, row, counts[row.key]):
+                        woken_keys.add(row.key)
         except Error as error:
             if not db.is_row_specific_error(error, connections[rows.db]):
                 raise
             has_refused_rows = True
     if has_refused_rows:
         key_rows = statements.read_awaited_keys(counts, line_ids)
-    if keys := {row.key for row in key_rows if row.has_jobs_in_line} - woken_lines:
+    if keys := {row.key for row in key_rows if row.has_jobs_in_line} - woken_keys:
         mark_waiting_lines_as_due(rows, keys)
     for row in sorted(key_rows):
         if row.first_queue != row.last_queue or (has_refused_rows and row.first_queue):
@@ -347,8 +349,8 @@ def _wake_front_of_line(
     changes, so the line needn't be locked. The claim of a woken job checks the line
     anyway, and wakes any further jobs that can start.
 
-    So only jobs that will be claimed with this key qualify. An outdated entry, a locked
-    job, a full key or jobs in several queues need the check of the line.
+    Return False if a job at the front is outdated or locked, if the key is full, or if
+    jobs wait in several queues. The line must then be checked.
     """
     holders = parse_slot_holders(decode_json_column(key_row.holders))
     line_id = get_waiting_line_id(key_row.key)

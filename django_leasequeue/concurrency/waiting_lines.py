@@ -431,8 +431,9 @@ class LockedWaitingLines:
             and line.used_at == self._now_micros
             and self._count_used_slots(line.key) >= max(limits)
         ):
-            # The key was used just now, and has room for none of these jobs. So outdated
-            # entries delay none of them, and can stay until the next check.
+            # This transaction has started, woken or first queued a job of the key, which
+            # has room for none of these jobs. So outdated entries delay none of them, and
+            # can stay until the next check.
             return self._get_next_poll_time(line), False
         capacity = self._count_startable_jobs(line, limits)
         # If the jobs just unblocked here were then blocked by another limit, the next

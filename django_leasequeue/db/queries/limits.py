@@ -102,12 +102,12 @@ class LineFrontRow(NamedTuple):
     """An entry at the front of a concurrency key's waiting line."""
 
     job_id: int
-    # The JSON text of the job's column. None unless the job is blocked, and a claim would
-    # find the job in the entry's queue once it is woken.
+    # The job's `limits` as JSON, or None if the job isn't blocked, isn't due, has expired
+    # or has moved to another queue.
     limits: str | None
     # Whether the entry waits for this key, rather than saving its job's place.
     awaits_key: bool
-    # For the first entry, this means that no job waits in another queue.
+    # Whether the entry's queue sorts last. If the first entry's does, the line has one queue.
     is_in_last_queue: bool
     # The number of the key's jobs that are running. The same in all rows.
     used_slots: int

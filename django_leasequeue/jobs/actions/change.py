@@ -55,7 +55,7 @@ from django_leasequeue.jobs.rows.batching import (
     write_with_retries,
 )
 from django_leasequeue.shares.due_times import DUE_AT, get_due_time
-from django_leasequeue.states import Blocked, Status
+from django_leasequeue.states import NOT_BLOCKED_STATES, Status
 from django_leasequeue.steps.lookups import find_jobs_with_steps
 from django_leasequeue.tasks import key_warnings, registry
 from django_leasequeue.tasks.job_spec import (
@@ -674,7 +674,7 @@ def _write_changes(
         job.concurrency_key
         for job, new in updates
         if job.concurrency_key is not None
-        and job.blocked == Blocked.NO
+        and job.blocked in NOT_BLOCKED_STATES
         and ("queue" in new or _change_unblocks_job(job, new))
     )
     slots.wake_waiting_jobs_on_commit(rows, keys)

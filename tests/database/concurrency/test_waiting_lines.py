@@ -123,6 +123,29 @@ def test_slot_passes_over_first_job_that_has_dropped_out(way):
     assert ids(claim_all("default")) == [second]
 
 
+@pytest.mark.parametrize("way", ["cancelled", "delayed", "moved"])
+def test_slot_passes_on_if_woken_job_drops_out(way, django_capture_on_commit_callbacks):
+    _, first, second = dispatch(3)
+    settle(claim())
+    with django_capture_on_commit_callbacks(execute=True):
+        WAYS_TO_DROP_OUT[way](Job.objects.filter(pk=first))
+    assert ids(claim_all("default")) == [second]
+
+
+def test_statements_of_a_wake_up_do_not_grow_with_the_number_of_lines():
+    def count_statements(keys):
+        waiting = [dispatch(2, key)[1] for key in keys]
+        running = claim(100)
+        with capture_statements() as seen:
+            settle(running)
+        successors = claim(100) + claim(100)
+        assert sorted(ids(successors)) == waiting
+        settle(successors)
+        return len(seen)
+
+    assert count_statements("abcde") == count_statements("fghijklmno")
+
+
 @pytest.mark.parametrize("other", ["a", "z"])
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_queue_that_is_not_served_does_not_hold_up_another(other, is_paused):
