@@ -274,7 +274,9 @@ class _MySQLSessionResetter(SessionResetter):
                 # One round trip sets the variables and reads the session's state.
                 sql += f"; {_SELECT_ROLE_AND_DATABASE_SQL}"
                 cursor.execute(sql, self._variables)
-                cursor.nextset()
+                # An execute wrapper may have added or skipped results.
+                while cursor.description is None and cursor.nextset():
+                    pass
             else:
                 cursor.execute(_SELECT_ROLE_AND_DATABASE_SQL)
             role, database = cursor.fetchone()

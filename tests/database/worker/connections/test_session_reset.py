@@ -555,6 +555,26 @@ def test_variables_of_the_driver_apply_to_each_job(options):
 
 
 @mysql
+@pytest.mark.parametrize("max_skipped", [1, 10])
+def test_reset_works_under_a_wrapper_that_prepends_a_statement(options, max_skipped):
+    options["client_flag"] = MULTI_STATEMENTS
+
+    def prepend(execute, sql, params, many, context):
+        execute(f"SET @shop_user = 7; {sql}", params, many, context)
+        for _ in range(max_skipped):
+            if context["cursor"].description is None:
+                context["cursor"].nextset()
+
+    def work():
+        with connection.execute_wrapper(prepend):
+            return [run(fetch, "SELECT CONNECTION_ID()") for _ in range(3)]
+
+    first, *others = in_worker(work)
+    assert isinstance(first, Succeeded)
+    assert others == [first, first]
+
+
+@mysql
 def test_mysql_options_apply_to_each_job(options):
     options |= {
         "client_flag": MULTI_STATEMENTS,
