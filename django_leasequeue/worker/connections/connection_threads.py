@@ -63,7 +63,7 @@ def share_cache_and_backend_clients() -> None:
         add_lazy_connections(handler)
 
 
-class FixedOrderQueue(SimpleQueue[Item]):
+class LowestThreadFirstQueue(SimpleQueue[Item]):
     """A queue that gives each item to the waiting thread with the lowest id.
 
     A few threads then do all the work that they can keep up with. SimpleQueue lets all
@@ -106,7 +106,7 @@ class QueueThreadPool(Generic[Item]):
 
     def __init__(self, name: str, work: Callable[[Item], None]) -> None:
         self._thread_name_prefix, self._process_item = name, work
-        self.queue: SimpleQueue[Item | None] = FixedOrderQueue()
+        self.queue: SimpleQueue[Item | None] = LowestThreadFirstQueue()
         self.threads: list[threading.Thread] = []
 
     def start_thread(self) -> None:

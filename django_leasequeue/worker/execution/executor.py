@@ -251,12 +251,13 @@ class Executor:
     def _get_extra_async_count(self) -> int:
         """Return how many more jobs to claim than there are threads, if only async jobs run.
 
-        Any due job may need a thread. But if every claim were limited by the threads, a
-        distant database would leave most coroutines idle. A sync job that then finds no
-        free thread counts as prefetched.
+        Claims are normally limited to the free threads, since any job may be sync. With a
+        distant database, that would leave most coroutines idle during a backlog of async
+        jobs. A sync job that finds no free thread counts as prefetched.
         """
         threads, coroutines = self._thread_pool, self._coroutine_pool
-        if not self._can_prefetch or threads.free_capacity < threads.capacity:
+        has_busy_thread = threads.free_capacity < threads.capacity
+        if not self._can_prefetch or has_busy_thread or self.is_queue_empty:
             return 0
         spare_coroutines = max(coroutines.free_capacity - threads.capacity, 0)
         return min(self._last_async_claim_size, spare_coroutines)

@@ -14,7 +14,7 @@ from django_leasequeue.worker.connections import connection_threads, sessions
 from django_leasequeue.worker.connections.connection_threads import (
     AsyncTaskConnections,
     DatabaseThreadPool,
-    FixedOrderQueue,
+    LowestThreadFirstQueue,
     QueueThreadPool,
 )
 from django_leasequeue.worker.run import runner
@@ -250,14 +250,14 @@ def test_spare_threads_open_no_connections(run_in_pool, monkeypatch):
 
 
 def test_queue_keeps_the_order_of_items():
-    queue = FixedOrderQueue()
+    queue = LowestThreadFirstQueue()
     for item in "abc":
         queue.put(item)
     assert [queue.get(), queue.get_nowait(), queue.get(timeout=0)] == ["a", "b", "c"]
 
 
 def test_thread_that_stopped_waiting_is_given_no_item():
-    queue = FixedOrderQueue()
+    queue = LowestThreadFirstQueue()
     with pytest.raises(Empty):
         queue.get(timeout=0)
     queue.put("job")
@@ -265,7 +265,7 @@ def test_thread_that_stopped_waiting_is_given_no_item():
 
 
 def test_item_that_arrives_just_after_the_timeout_is_not_lost(monkeypatch):
-    queue = FixedOrderQueue()
+    queue = LowestThreadFirstQueue()
 
     class LateInbox(SimpleQueue):
         def get(self, block, timeout):

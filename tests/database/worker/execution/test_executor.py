@@ -310,6 +310,11 @@ def test_claims_fit_the_threads_while_a_sync_job_runs(async_worker, announcement
     assert size == 1
 
 
+def test_claims_fit_the_threads_after_the_backlog(async_worker, announcement):
+    async_worker.executor.is_queue_empty = True
+    assert start_async_jobs(async_worker, announcement, 4) == 2
+
+
 def test_claims_fit_the_threads_after_a_mixed_claim(async_worker, announcement):
     tasks.add.dispatch(1, 1)
     start_async_jobs(async_worker, announcement, 2)
