@@ -63,8 +63,6 @@ class Setup:
         if self.system == "celery":
             app = ["celery", "--app", "benchmarks.peers.systems.celery_tasks", "worker"]
             options = [f"--pool={self.kind}", f"--concurrency={each}"]
-            # Let the worker fetch any number of jobs in advance.
-            options += ["--prefetch-multiplier=0"]
             options += ["--without-gossip", "--without-mingle", "--without-heartbeat"]
             return WorkerCommand([*app, *options], self.processes, variables)
         module = ["django", "procrastinate", "worker", f"--concurrency={each}"]
@@ -81,7 +79,7 @@ class Setup:
         return {"CONN_MAX_AGE": 0 if self.system == "leasequeue" else None}
 
 
-# Each setup has the number of processes that was fastest on two cores, of 1, 2, 4 and 8.
+# The numbers of processes suit two cores. Use --processes to try others.
 # procrastinate runs sync tasks in asyncio's few threads, so it has only an async setup.
 SETUPS = {
     "leasequeue, threads": Setup("leasequeue", "threads", 2),
@@ -188,7 +186,7 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     add("--only", default="", help="only setups whose name matches this regex")
     add("--at-once", type=int, default=200, help="jobs that may run at once (200)")
     add("--processes", type=int, help="processes of every setup (each its own)")
-    add("--seconds", type=float, default=3, help="duration of each measure (3)")
+    add("--seconds", type=float, default=4, help="duration of each measure (4)")
     add("--turns", type=int, default=1, help="repetitions of each measure (1)")
     options = parser.parse_args(arguments)
     options.setups = [name for name in SETUPS if re.search(options.only, name)]
