@@ -441,9 +441,12 @@ class Driver:
     def record_step(self, run, step):
         claimed, first = self._get_claimed_job(run), run not in self._runs_with_steps
         claimed.has_steps = True
+        recorded = Step.objects.filter(job=claimed.id, round=claimed.round, name=step)
+        is_new = not recorded.exists()
         if not Job.objects.record_step(claimed, step, "null", 0.0, first=first):
             return "busy"
-        self._runs_with_steps.add(run)
+        if is_new:
+            self._runs_with_steps.add(run)
         return None
 
     def predecessors(self, run):

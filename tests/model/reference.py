@@ -1092,8 +1092,9 @@ class Model:
 
     def record_step(self, run, step):
         job = self._get_leased_job_or_abort(run)
-        job.steps.add(step)
-        _reset_crash_tracking(job)
+        if step not in job.steps:  # Recording a step twice has no effect.
+            job.steps.add(step)
+            _reset_crash_tracking(job)
 
     def settle(self, outcomes):
         """Record how runs ended, and return "written" or "lost" (lease lost) for each.
