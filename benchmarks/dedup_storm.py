@@ -8,7 +8,7 @@ r"""Stress test in which dispatcher and worker processes compete for a few dedup
 
 Runs until --added jobs have been added and --lost INSERTs have lost the race for a
 dedup id. The dedup ids are replaced after every --fresh added jobs. Then it checks the
-results, prints figures for docs/performance.md, and exits with status 1 if a check
+results, prints figures for docs/reference/performance.md, and exits with status 1 if a check
 failed. Use a dedicated server, because MySQL and MariaDB count deadlocks for the whole
 server.
 """
@@ -217,7 +217,7 @@ def _find_problems(options, stats):
 def _find_unexpected_deadlocks(options, stats):
     """Return a message for each kind of deadlock that indicates a wrong lock order.
 
-    Deadlocks are possible inside the caller's transaction (see docs/dedup.md). When
+    Deadlocks are possible inside the caller's transaction (see docs/reference/dedup.md). When
     rows are deleted, MySQL has also been seen to choose an INSERT as the victim, which
     is then retried.
     """

@@ -3,7 +3,7 @@
 One scheduler runs on a temporary, durable server with 100,000 schedules. 500 of them
 become due in the same second. Then 20,000 are resumed and 20,000 more are declared in
 code, while another schedule fires every second. Prints a column of the table in
-docs/performance.md.
+docs/reference/performance.md.
 """
 
 import os

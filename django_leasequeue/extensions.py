@@ -120,7 +120,7 @@ def register_task(
     TaskSender for its interface.
 
     `before_outcome(context, failure)` follows each run of a sync task without `atomic`.
-    It may return a function whose writes commit with the outcome. See docs/api.md.
+    It may return a function whose writes commit with the outcome. See docs/reference/api.md.
     """
     keywords: dict[str, Any] = {**options, "before_outcome": before_outcome}
     task_options = TaskOptions(

@@ -66,7 +66,7 @@ _SIGKILL_DESCRIPTION = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
-    """The kinds of events in a job's timeline. docs/troubleshooting.md lists their data."""
+    """The kinds of events in a job's timeline. See docs/reference/troubleshooting.md."""
 
     DISPATCHED = "dispatched"
     SUPPRESSED = "suppressed"

@@ -1,4 +1,7 @@
-"""Signals for job and worker events. Receivers can't change an outcome. See docs/hooks.md."""
+"""Signals for job and worker events.
+
+Receivers can't change an outcome. See docs/reference/hooks.md.
+"""
 
 from django.dispatch import Signal
 
@@ -25,5 +28,5 @@ worker_stopped = Signal()
 # Sent before a schedule creates a job, inside the transaction that creates it. The
 # sender is Schedule, and the arguments are `schedule` and `tick` (the scheduled time
 # and its details). If a receiver raises, no job is created and the schedule tries again
-# later. See docs/schedules.md.
+# later. See docs/reference/schedules.md.
 before_schedule = Signal()

@@ -1,4 +1,6 @@
-"""Views for monitoring systems (docs/monitoring.md) and cron services (docs/deployment.md).
+"""Views for monitoring systems and cron services.
+
+See docs/reference/monitoring.md and docs/reference/deployment.md.
 
 Access requires the token set in the project's URLconf. For health and metrics, the
 permission to view jobs is enough.
@@ -224,7 +226,7 @@ class RunJobsView(_TokenView):
 
     `token` is required. Jobs are claimed for at most `duration` seconds, and the response
     waits `shutdown_timeout` seconds more for them to finish. The other attributes are the
-    options of runjobs. See docs/deployment.md.
+    options of runjobs. See docs/reference/deployment.md.
     """
 
     http_method_names = ["get", "post"]

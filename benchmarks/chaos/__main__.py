@@ -10,7 +10,7 @@ their children, and fork servers are killed too.
 Then the faults stop, and once all jobs have finished every row is checked: no job is
 lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
 often than its recorded recoveries explain. Prints a row of the table in
-docs/performance.md and exits with status 1 if a check failed. --seed repeats the random
+docs/reference/performance.md and exits with status 1 if a check failed. --seed repeats the random
 choices, but the timing differs from run to run.
 """
 

@@ -9,7 +9,7 @@ processes are killed at random. With --kill-nodes, nodes are also killed or temp
 isolated. Once all jobs have finished, every row is checked as in `benchmarks.chaos`.
 These checks are added:
 
-- callers saw only the errors that docs/scaling.md lists;
+- callers saw only the errors that docs/reference/scaling.md lists;
 - a row that a caller wrote and the job dispatched in its transaction both exist, or
   neither;
 - no concurrency or rate limit was exceeded;

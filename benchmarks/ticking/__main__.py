@@ -2,7 +2,7 @@
 
 Eight scheduler processes share a schedule that fires every second, for a minute, on a
 temporary, durable server. With --kill, a random process is killed with SIGKILL and
-replaced about every two seconds. Prints figures for docs/performance.md, and exits with
+replaced about every two seconds. Prints figures for docs/reference/performance.md, and exits with
 status 1 if a tick (a scheduled time) has no job or more than one.
 """
 

@@ -1,4 +1,4 @@
-"""The backend for Django's task framework, `django.tasks`. See docs/backend.md.
+"""The backend for Django's task framework, `django.tasks`. See docs/reference/backend.md.
 
     TASKS = {"default": {"BACKEND": "django_leasequeue.backend.LeaseQueueBackend"}}
 

@@ -71,7 +71,7 @@ _OPTIONS_FOUND_BY_TASK_NAME = frozenset({"retention", "redact"})
 class LeaseQueueBackend(BaseTaskBackend):
     """A django.tasks backend that stores enqueued tasks as jobs.
 
-    See docs/backend.md for its OPTIONS.
+    See docs/reference/backend.md for its OPTIONS.
     """
 
     task_class = LeaseTask

@@ -241,7 +241,7 @@ def build_django_task(options: TaskOptions, **values: Any) -> "Task[..., Any]":
     return task
 
 
-# System checks for a backend in TASKS; see docs/checks.md
+# System checks for a backend in TASKS; see docs/reference/checks.md
 
 
 def check_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:

@@ -1,4 +1,4 @@
-"""System checks. Each message has an id and a hint; see docs/checks.md.
+"""System checks. Each message has an id and a hint; see docs/reference/checks.md.
 
 This module checks the LEASEQUEUE setting and the management commands, and has the
 helpers that all checks use to build messages. `manage.py check --tag leasequeue` runs

@@ -1,4 +1,4 @@
-"""Check the settings of other apps that act on every model. See docs/other_apps.md."""
+"""Check the settings of other apps that act on every model. See docs/reference/other_apps.md."""
 
 import os
 from typing import Any

@@ -534,7 +534,7 @@ class Job(models.Model):
         """Return the job's past and upcoming events in chronological order.
 
         Reads the current row, not this instance, and returns no events if the row is gone. Runs
-        at most two queries and takes no lock. See docs/troubleshooting.md.
+        at most two queries and takes no lock. See docs/reference/troubleshooting.md.
         """
         return on_demand.history.load_timeline(
             self._get_write_queryset().filter(same_job_filter(self)), self.pk

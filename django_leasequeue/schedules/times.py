@@ -81,7 +81,7 @@ class CronTimes:
 
     The cronsim library parses the expression and finds the matching local times. This
     class handles DST changes, following the rules of Debian's cron; see
-    docs/schedules.md.
+    docs/reference/schedules.md.
     """
 
     def __init__(self, text: str, zone: str) -> None:

@@ -268,7 +268,7 @@ def task(
       or fails an attempt that will be retried. Each is a sync or async function that takes a
       `hooks.EndedRun`, or its dotted path.
     - `redact`: the names of parameters to hide when a job is shown, or a function that takes a
-      name and a value and returns what to show. See docs/admin.md.
+      name and a value and returns what to show. See docs/reference/admin.md.
     - `manual`: False keeps users from starting the task in the admin or with `jobs dispatch`.
     - `schedule`: `cron(...)`, `every(...)` or a list of these, to run the task periodically.
 

@@ -1,6 +1,6 @@
 """Utilities for testing tasks, which run jobs in the test's own thread.
 
-Begin with run_jobs.py. See docs/testing.md.
+Begin with run_jobs.py. See docs/reference/testing.md.
 """
 
 from django_leasequeue.testing.assertions import (

@@ -36,7 +36,9 @@ pytestmark = pytest.mark.urls(__name__)
 site = admin.AdminSite()
 for model in (Job, Queue, Schedule, Worker, *LINK_MODELS):
     site.register(model, type(admin.site.get_model_admin(model)))
-_section = (ROOT / "docs/admin.md").read_text().partition("## Separating tenants")[2]
+_section = (
+    (ROOT / "docs/reference/admin.md").read_text().partition("## Separating tenants")[2]
+)
 with mock.patch.object(admin, "site", site):
     exec(_section.split("```")[1].removeprefix("python"), {"__name__": __name__})
 job_admin = site.get_model_admin(Job)

@@ -1,4 +1,4 @@
-"""Use the import recipe of docs/recipes.md in a real browser."""
+"""Use the import recipe of docs/reference/recipes.md in a real browser."""
 
 import pytest
 
@@ -13,7 +13,7 @@ manual = conftest.manual
 
 @pytest.mark.slow
 def test_progress_bar_follows_the_job(manual, visitor, tmp_path):
-    install_import_recipe(manual("recipes.md"), tmp_path)
+    install_import_recipe(manual("reference/recipes.md"), tmp_path)
     catalog = tmp_path / "catalog.csv"
     catalog.write_text("sku,name,price\nTEA-7,Sencha,5\nTEA-9,Mint tea,3\n")
     visitor.open("/sellers/1/import/")

@@ -1,4 +1,4 @@
-"""Tests that the examples and the defaults in docs/celery.md are right."""
+"""Tests that the examples and the defaults in docs/reference/celery.md are right."""
 
 import re
 
@@ -19,7 +19,7 @@ from tests.manual import conftest
 from tests.support import documents
 from tests.support.processes import ROOT
 
-TEXT = (ROOT / "docs/celery.md").read_text()
+TEXT = (ROOT / "docs/reference/celery.md").read_text()
 app, manual = fresh_app.app, conftest.manual
 
 
@@ -40,7 +40,7 @@ def test_sqlite_options_are_those_of_the_databases_page():
         exec(code, names := {"DATABASES": {"default": {}}})
         return names["DATABASES"]
 
-    recommended = get_databases((ROOT / "docs/databases.md").read_text())
+    recommended = get_databases((ROOT / "docs/reference/databases.md").read_text())
     assert get_databases(TEXT) == recommended
 
 
@@ -69,7 +69,7 @@ def page(app, manual, monkeypatch):
     monkeypatch.setattr(_state, "_apps", {app})
     monkeypatch.setattr(registration, "_tasks_by_name", {})
     app.set_current()
-    page = manual("celery.md")
+    page = manual("reference/celery.md")
     tasks, before, *_ = page.blocks("Set it up")
     exec(before.code, old := {})
     app.conf.worker_concurrency = old["CELERY_WORKER_CONCURRENCY"]

@@ -90,7 +90,11 @@ def test_bridge_uses_only_documented_attributes_of_the_context_and_clock(nodes):
         if isinstance(node, ast.Attribute)
     }
     assert {name for owner, name in used if owner == "clock"} == {"now"}
-    table = (ROOT / "docs/options.md").read_text().partition("## Of the context")[2]
+    table = (
+        (ROOT / "docs/reference/options.md")
+        .read_text()
+        .partition("## Of the context")[2]
+    )
     names = {name for owner, name in used if owner == "context"} & {*dir(JobContext)}
     assert "redelivered" in names
     assert [name for name in names if f"`{name}" not in table] == []

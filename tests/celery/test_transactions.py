@@ -203,7 +203,7 @@ def test_send_does_not_deadlock_with_a_thread_that_waits_for_the_loop(monkeypatc
 
 
 class JobsRouter:
-    """The router that docs/scaling.md suggests."""
+    """The router that docs/reference/scaling.md suggests."""
 
     def db_for_read(self, model, **hints):
         return "other" if model._meta.app_label == "leasequeue" else None

@@ -1,4 +1,4 @@
-"""Run the recipe "Many jobs on few connections" of docs/async.md in a real worker."""
+"""Run the recipe "Many jobs on few connections" of docs/reference/async.md in a real worker."""
 
 import os
 import select
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(
     reason="Requires PostgreSQL's connection pool",
 )
 
-PAGE = (ROOT / "docs/async.md").read_text()
+PAGE = (ROOT / "docs/reference/async.md").read_text()
 RECIPE = PAGE.partition("## Many jobs on few connections")[2].partition("\n## ")[0]
 SETTINGS, TASKS = documents.blocks("python", RECIPE)
 [COMMAND] = documents.blocks("console", RECIPE)

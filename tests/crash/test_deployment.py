@@ -1,4 +1,4 @@
-"""Run the worker command and the health probe that docs/deployment.md shows."""
+"""Run the worker command and the health probe that docs/reference/deployment.md shows."""
 
 import re
 import signal
@@ -19,7 +19,7 @@ pytestmark = [
     ),
     pytest.mark.django_db(transaction=True),
 ]
-PAGE = (ROOT / "docs/deployment.md").read_text()
+PAGE = (ROOT / "docs/reference/deployment.md").read_text()
 
 
 def get_manage_py_arguments(command):

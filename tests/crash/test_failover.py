@@ -1,4 +1,4 @@
-"""Real workers whose PostgreSQL primary is replaced by its standby, as in docs/scaling.md."""
+"""Real workers whose PostgreSQL primary is replaced by its standby, as in the manual."""
 
 import json
 import signal
@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(settings.DATABASE != "postgres", reason="Uses PostgreSQL"),
 ]
-PAGE = (ROOT / "docs/scaling.md").read_text()
+PAGE = (ROOT / "docs/reference/scaling.md").read_text()
 # Renewals and the worker's statement timeout are fractions of the lease.
 SHORT_LEASE = {"LEASE": 36, "SAFETY_BUFFER": 2}
 

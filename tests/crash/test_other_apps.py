@@ -104,5 +104,5 @@ def test_w303_names_the_auditlog_setting(check):
 
 
 def test_documented_settings_pass_the_checks(check):
-    page = (ROOT / "docs/other_apps.md").read_text()
+    page = (ROOT / "docs/reference/other_apps.md").read_text()
     assert "no issues" in check("\n".join(documents.blocks("python", page)))

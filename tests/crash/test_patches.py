@@ -1,4 +1,4 @@
-"""Compare the table in docs/patches.md with the patches that real processes have."""
+"""Compare the table in docs/reference/patches.md with the patches that real processes have."""
 
 import json
 import os
@@ -111,7 +111,7 @@ FILES = {
 
 def read_table():
     """Return the rows of the manual's table as (names, places)."""
-    text = (ROOT / "docs/patches.md").read_text()
+    text = (ROOT / "docs/reference/patches.md").read_text()
     rows = []
     for names, places in re.findall(r"^\| (`.*?) \| (.*?) \|", text, re.MULTILINE):
         names = set(re.findall(r"`(.*?)`", names))

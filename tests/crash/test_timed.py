@@ -32,7 +32,9 @@ firing._advance_schedule = wait_then_advance
 @pytest.fixture
 def start(worker_process):
     """Return a function that starts the view, or the manual's command with a further option."""
-    [crontab] = documents.blocks("sh", (ROOT / "docs/deployment.md").read_text())
+    [crontab] = documents.blocks(
+        "sh", (ROOT / "docs/reference/deployment.md").read_text()
+    )
 
     def start(mode):
         if mode == "view":

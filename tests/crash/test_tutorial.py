@@ -1,4 +1,4 @@
-"""Follow docs/tutorial.md literally in an empty directory, using its files and commands.
+"""Follow docs/guide/tutorial.md literally in an empty directory, using its files and commands.
 
 The virtual environment is new and contains only what the tutorial installs.
 Dependencies such as Django are borrowed from the test environment, so that no network
@@ -29,7 +29,7 @@ from tests.support.processes import ROOT
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite", reason="The tutorial's project uses SQLite"
 )
-PAGE = (ROOT / "docs/tutorial.md").read_text()
+PAGE = (ROOT / "docs/guide/tutorial.md").read_text()
 # Matches the commands that run until they are stopped, each in a separate terminal.
 LONG_RUNNING_COMMAND_RE = re.compile(r"manage\.py (runjobs|runserver)$")
 # These options prevent pip from downloading anything.

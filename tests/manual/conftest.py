@@ -19,7 +19,7 @@ def needs_no_guess(request):
 
 @pytest.fixture
 def manual(django_db_reset_sequences, settings, tmp_path, monkeypatch):
-    """Yield a function that opens a page of the manual: `manual("dedup.md").run()`."""
+    """Yield a function that opens a page of the manual: `manual("reference/dedup.md").run()`."""
     settings.TIME_ZONE = "UTC"
     if django.VERSION >= (6, 1):
         backend = "django.core.mail.backends.locmem.EmailBackend"

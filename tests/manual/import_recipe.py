@@ -1,4 +1,4 @@
-"""Install the import recipe of docs/recipes.md, with its template and script."""
+"""Install the import recipe of docs/reference/recipes.md, with its template and script."""
 
 import re
 

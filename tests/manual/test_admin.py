@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/admin.md behave as documented."""
+"""Tests that the examples in docs/reference/admin.md behave as documented."""
 
 from django_leasequeue.tasks.values.redaction import Secrets
 from django_leasequeue.testing import run_jobs
@@ -6,7 +6,7 @@ from tests.manual.pages import run_command
 
 
 def test_redacted_values_reach_the_task_but_are_not_shown(manual, mailoutbox):
-    page = manual("admin.md")
+    page = manual("reference/admin.md")
     page.run("Hiding sensitive values")
     send_gift_card = page.shop.tasks.send_gift_card
     args = ["ann@example.com", "8264-1937"]
@@ -22,7 +22,7 @@ def test_redacted_values_reach_the_task_but_are_not_shown(manual, mailoutbox):
 
 
 def test_return_hides_the_result(manual):
-    page = manual("admin.md")
+    page = manual("reference/admin.md")
     page.text = page.text.replace('["token"]', '["token", "return"]')
     page.run("Hiding sensitive values")
     redaction = page.shop.tasks.send_login_link.options.redaction

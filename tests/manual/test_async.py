@@ -1,4 +1,4 @@
-"""Run the examples in docs/async.md, with a mock in place of httpx."""
+"""Run the examples in docs/reference/async.md, with a mock in place of httpx."""
 
 import sys
 from unittest import mock
@@ -14,7 +14,7 @@ def test_examples(manual, monkeypatch, settings, rf, admin_user):
     stream = httpx.AsyncClient().__aenter__.return_value.stream = mock.MagicMock()
     stream.return_value.__aenter__.return_value = mock.Mock(status_code=200)
     monkeypatch.setitem(sys.modules, "httpx", httpx)
-    page = manual("async.md")
+    page = manual("reference/async.md")
     url = "https://example.com/orders"
     page.shop.models.Seller.objects.update(webhook_url=url)
     for block in page.blocks():

@@ -1,4 +1,4 @@
-"""Tests that the Python examples in docs/backend.md behave as documented."""
+"""Tests that the Python examples in docs/reference/backend.md behave as documented."""
 
 from django_leasequeue.backend.task import (
     OPTIONS_WITH_BACKEND_DEFAULTS,
@@ -16,11 +16,11 @@ from tests.support.tasks_framework import (
     task_backends,
 )
 
-DOC_TEXT = (ROOT / "docs/backend.md").read_text()
+DOC_TEXT = (ROOT / "docs/reference/backend.md").read_text()
 
 
 def test_examples_run(manual):
-    page = manual("backend.md")
+    page = manual("reference/backend.md")
     page.text = page.text.replace("from django.tasks", f"from {PACKAGE}")
     page.run("Run your first task")
     tasks, job, result = page.shop.tasks, Job.objects.get(), page.shell["result"]
@@ -49,7 +49,7 @@ def test_examples_run(manual):
 
 
 def test_wagtail_recipe_runs_one_job_at_a_time(manual):
-    page = manual("backend.md")
+    page = manual("reference/backend.md")
     page.text = page.text.replace("from django.tasks", f"from {PACKAGE}")
     for block in [*page.blocks("Run your first task")[:2], *page.blocks("Wagtail")]:
         block.run()

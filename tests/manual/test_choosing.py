@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/choosing.md behave as documented."""
+"""Tests that the examples in docs/reference/choosing.md behave as documented."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.support.processes import ROOT
 from tests.support.shares import sweep
 from tests.tasks import add
 
-TEXT = (ROOT / "docs/choosing.md").read_text()
+TEXT = (ROOT / "docs/reference/choosing.md").read_text()
 DISPATCHES = {"A1": 1, "A2": 1, "A3": 1, "B1": 2}
 
 
@@ -41,5 +41,5 @@ def test_comparison_table(option, at_once, later, never):
 
 
 def test_combined_options(manual):
-    manual("choosing.md").run()
+    manual("reference/choosing.md").run()
     assert [ran.job.result for ran in run_jobs()] == ["label_2001"]

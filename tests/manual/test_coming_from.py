@@ -1,4 +1,4 @@
-"""Tests that each "after" example in docs/coming_from.md matches its "before" example."""
+"""Tests that each "after" example in docs/reference/coming_from.md matches its "before" example."""
 
 import sys
 from datetime import timedelta
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(
 
 @pytest.fixture
 def page(manual):
-    page = manual("coming_from.md")
+    page = manual("reference/coming_from.md")
     page.blocks("Porting by hand")[0].run()
     return page
 

@@ -1,4 +1,4 @@
-"""Run the examples of docs/commands.md. tests/celery/beat/test_import.py runs the last one."""
+"""Run the examples of commands.md. tests/celery/beat/test_import.py runs the last one."""
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -44,7 +44,7 @@ WORKER = "worker1:812:5f3a"
 @pytest.fixture
 def page(manual, monkeypatch):
     monkeypatch.setenv("LOGNAME", "deploy")
-    page = manual("commands.md")
+    page = manual("reference/commands.md")
     append_to_module("tasks", TASKS)
     return page
 

@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/concurrency.md behave as documented."""
+"""Tests that the examples in docs/reference/concurrency.md behave as documented."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.job_rows import claim, row
 @pytest.fixture
 def page(manual):
     """Return the page with its tasks defined."""
-    page = manual("concurrency.md")
+    page = manual("reference/concurrency.md")
     for block in page.blocks():
         if block.code.startswith("# shop/tasks.py"):
             block.run()

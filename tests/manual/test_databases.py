@@ -1,4 +1,4 @@
-"""Tests that the Python examples in docs/databases.md behave as documented."""
+"""Tests that the Python examples in docs/reference/databases.md behave as documented."""
 
 from contextlib import closing
 
@@ -8,7 +8,7 @@ from django.db.utils import ConnectionHandler
 from tests.support import documents
 from tests.support.processes import ROOT
 
-DOC_TEXT = (ROOT / "docs/databases.md").read_text()
+DOC_TEXT = (ROOT / "docs/reference/databases.md").read_text()
 SQLITE, POOL, PREPARED = documents.blocks("python", DOC_TEXT)
 
 pytestmark = pytest.mark.django_db

@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/dedup.md behave as documented."""
+"""Tests that the examples in docs/reference/dedup.md behave as documented."""
 
 import re
 
@@ -20,7 +20,7 @@ def indexed_prices(page):
 
 
 def test_examples_in_order(manual, mailoutbox):
-    page = manual("dedup.md")
+    page = manual("reference/dedup.md")
     for block in page.blocks()[:-1]:
         block.run()
     assert page.shell["attempt"] == 1
@@ -30,7 +30,7 @@ def test_examples_in_order(manual, mailoutbox):
 
 
 def test_deleted_product_leaves_the_index(manual):
-    page = manual("dedup.md")
+    page = manual("reference/dedup.md")
     page.run(DEBOUNCE)
     page.shop.models.Product.objects.get(pk=8).delete()
     run_jobs(through=10)
@@ -38,7 +38,7 @@ def test_deleted_product_leaves_the_index(manual):
 
 
 def test_each_save_postpones_the_job(manual):
-    page = manual("dedup.md")
+    page = manual("reference/dedup.md")
     page.run(DEBOUNCE)
     with moving_clock() as clock:
         clock.move(4)
@@ -56,7 +56,7 @@ def test_each_save_postpones_the_job(manual):
     ],
 )
 def test_save_during_the_run(manual, option, at_once, later):
-    page = manual("dedup.md")
+    page = manual("reference/dedup.md")
     page.text = page.text.replace("debounce=True", option)
     page.run(DEBOUNCE)
 
@@ -76,7 +76,7 @@ def test_save_during_the_run(manual, option, at_once, later):
 
 @pytest.mark.parametrize("label", ["ttl=60", "with extend"])
 def test_window_timeline(manual, mailoutbox, label):
-    page = manual("dedup.md")
+    page = manual("reference/dedup.md")
     if label == "with extend":
         page.text = page.text.replace("ttl=60))", "ttl=60, extend=True))")
     page.run("", DEBOUNCE, "Windows")

@@ -16,7 +16,7 @@ from tests.manual.guesses import assert_no_guess
     ],
 )
 def test_example_that_needs_a_guess_fails(manual, omitted, task, args):
-    page = manual("steps.md")
+    page = manual("reference/steps.md")
     page.text = page.text.replace(omitted, "")
     page.run("Divide a task into steps", "Poll a service", "Carry on past failed items")
     page.shop.payments.charge.side_effect = OSError
@@ -24,6 +24,8 @@ def test_example_that_needs_a_guess_fails(manual, omitted, task, args):
     getattr(page.shop.tasks, task).dispatch(*args)
     with pytest.raises(AssertionError) as failure, assert_no_guess("normal"):
         run_jobs()
-    quotes = re.findall(r'^\| "(.*?)" \|', manual("troubleshooting.md").text, re.M)
+    quotes = re.findall(
+        r'^\| "(.*?)" \|', manual("reference/troubleshooting.md").text, re.M
+    )
     first_warning = failure.value.args[0][0]
     assert any(re.search(quote.replace("…", ".*"), first_warning) for quote in quotes)

@@ -1,4 +1,4 @@
-"""Run the examples in docs/hooks.md."""
+"""Run the examples in docs/reference/hooks.md."""
 
 import re
 
@@ -10,7 +10,7 @@ from django_leasequeue.testing import run_jobs
 def test_examples(manual, settings, mailoutbox, capsys):
     address = "admin@example.com"
     settings.ADMINS = [address if django.VERSION >= (6, 0) else ("Admin", address)]
-    page = manual("hooks.md")
+    page = manual("reference/hooks.md")
     create_label = page.shop.shipping.create_label
     create_label.side_effect = outage = ConnectionError("The carrier is down.")
     page.run("Callbacks")

@@ -1,4 +1,4 @@
-"""Run the examples in docs/idempotency.md."""
+"""Run the examples in docs/guide/idempotency.md."""
 
 import re
 
@@ -6,7 +6,7 @@ from django_leasequeue.testing import run_jobs
 
 
 def test_the_mistake_and_its_cures(manual, mailoutbox):
-    page = manual("idempotency.md")
+    page = manual("guide/idempotency.md")
     page.run()
     assert len(mailoutbox) == 1
     page.shop.tasks.book_stock.dispatch(42)
@@ -15,7 +15,7 @@ def test_the_mistake_and_its_cures(manual, mailoutbox):
 
 
 def test_only_a_manual_retry_changes_the_key(manual):
-    page = manual("idempotency.md")
+    page = manual("guide/idempotency.md")
     page.run("The mistake", "Idempotency keys")
     charge = page.shop.payments.charge
     charge.side_effect = [TimeoutError, "ch_1001", "ch_1002"]

@@ -1,4 +1,4 @@
-"""Stage each incident of docs/incidents.md, and follow the page's instructions."""
+"""Stage each incident of docs/reference/incidents.md, and follow the page's instructions."""
 
 import logging
 import socket
@@ -50,7 +50,7 @@ def add_worker(busy_threads=0):
 
 
 def test_backlog_grows(manual, mailoutbox):
-    page = manual("incidents.md")
+    page = manual("reference/incidents.md")
     page.blocks("Pause, fix and retry")[1].run()
     add_worker(busy_threads=4)
     index = {"task": INDEX_PRODUCT, "queue": "search", "args": [7]}
@@ -74,7 +74,7 @@ def test_backlog_grows(manual, mailoutbox):
 
 
 def test_deploy_broke_a_task(manual, mailoutbox):
-    page = manual("incidents.md")
+    page = manual("reference/incidents.md")
     *repair, check = page.blocks("A deploy broke a task")
     [fix] = [block for block in repair if block.language == "python"]
     append_to_module("tasks", fix.code.replace("order.email", "order.mail"))
@@ -92,7 +92,7 @@ def test_deploy_broke_a_task(manual, mailoutbox):
 
 def test_job_hangs(manual, settings, monkeypatch, caplog):
     """The task really hangs. The test passes on the request for its stack, as a supervisor does."""
-    page = manual("incidents.md")
+    page = manual("reference/incidents.md")
     listing, stack, release, check, fix = page.blocks("A job hangs")
     settings.LEASEQUEUE = {"LOG_RECORDS": 50}
     caplog.set_level(logging.INFO, "shop")
@@ -138,7 +138,7 @@ def test_cancelled_job_is_not_repeated_after_its_release():
 
 def test_database_failed_over(manual, monkeypatch, caplog):
     """The outage is simulated. tests/crash/test_failover.py promotes a real standby."""
-    page = manual("incidents.md")
+    page = manual("reference/incidents.md")
     page.blocks("Pause, fix and retry")[1].run()
     add_worker()
     with monkeypatch.context() as patch:

@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/jobs.md behave as documented."""
+"""Tests that the examples in docs/reference/jobs.md behave as documented."""
 
 import re
 
@@ -15,11 +15,11 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim
 from tests.support.processes import ROOT
 
-DOC_TEXT = (ROOT / "docs/jobs.md").read_text()
+DOC_TEXT = (ROOT / "docs/reference/jobs.md").read_text()
 
 
 def test_examples_in_order(manual):
-    page = manual("jobs.md")
+    page = manual("reference/jobs.md")
     for block in page.blocks():
         if "Release a running job" in block.headings:
             claim()

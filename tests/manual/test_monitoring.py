@@ -1,4 +1,4 @@
-"""Run the commands of docs/monitoring.md. test_operations_docs.py runs its settings."""
+"""Run the commands of docs/reference/monitoring.md. test_operations_docs.py runs its settings."""
 
 import logging
 import logging.config
@@ -16,7 +16,7 @@ from tests.support.task_runs import run
 
 
 def test_health_check(manual):
-    page = manual("monitoring.md")
+    page = manual("reference/monitoring.md")
     healthy, failing, _ = page.blocks("Health")
     lines = [block.code.splitlines()[0][2:] for block in (healthy, failing)]
     assert [run_command(line)[0] for line in lines] == [0, 0]
@@ -40,11 +40,11 @@ def test_busy_threads(manual):
         busy_async_tasks=0,
     )
     JobFactory.create_batch(3, leased=True, worker=worker.name)
-    manual("monitoring.md").run("Busy threads")
+    manual("reference/monitoring.md").run("Busy threads")
 
 
 def test_documented_problems_and_warnings_are_complete():
-    text = (ROOT / "docs/monitoring.md").read_text()
+    text = (ROOT / "docs/reference/monitoring.md").read_text()
     rows = documents.table("problem", text) + documents.table("warning", text)
     kinds = set(re.findall(r' "(\w+)"', Problem.__doc__))
     assert {row[0].strip("`") for row in rows} == kinds
@@ -55,7 +55,7 @@ def test_filter_masks_the_stored_records(manual, settings, monkeypatch):
         logging.getLogger("payments").info("Declined: %s", "4242" * 4)
         raise ValueError
 
-    manual("monitoring.md").run("Filter the stored records")
+    manual("reference/monitoring.md").run("Filter the stored records")
     monkeypatch.setattr(JobLogHandler, "is_in_use", False)
     monkeypatch.setattr(logging.root, "handlers", [])
     level = logging.root.level

@@ -1,4 +1,4 @@
-"""Tests of docs/recipes.md. tests/browser/test_import_recipe.py runs its JavaScript."""
+"""Tests of docs/reference/recipes.md. tests/browser/test_import_recipe.py runs its JavaScript."""
 
 import hmac
 import io
@@ -30,7 +30,7 @@ CATALOG = "\ufeffsku,name,price\r\nTEA-7,Sencha,5.10\r\nTEA-9,Maté,3\r\n".encod
 
 @pytest.fixture
 def page(manual):
-    return manual("recipes.md")
+    return manual("reference/recipes.md")
 
 
 @pytest.fixture

@@ -1,11 +1,11 @@
-"""Run the examples that introduce docs/options.md, fields.md and checks.md."""
+"""Run the examples that introduce docs/reference/options.md, fields.md and checks.md."""
 
 from django_leasequeue.testing import run_jobs
 from tests.manual.shop import append_to_module
 
 
 def test_options(manual):
-    manual("options.md").run()
+    manual("reference/options.md").run()
     assert run_jobs()[0].job.result == "label_2001"
 
 
@@ -13,10 +13,10 @@ def test_fields(manual):
     append_to_module(
         "tasks", "from django_leasequeue import task\n@task\ndef send_receipt(pk): ..."
     )
-    manual("fields.md").run()
+    manual("reference/fields.md").run()
 
 
 def test_checks(manual):
-    page = manual("checks.md")
+    page = manual("reference/checks.md")
     page.run()
     assert page.exit_codes == [0, 1]

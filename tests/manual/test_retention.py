@@ -1,4 +1,4 @@
-"""Run the examples of docs/retention.md."""
+"""Run the examples of docs/reference/retention.md."""
 
 from datetime import timedelta
 
@@ -13,7 +13,7 @@ from tests.support.factories import JobFactory
 
 
 def test_rules(manual):
-    page = manual("retention.md")
+    page = manual("reference/retention.md")
     page.run("Choose how long jobs are kept")
     assert conf.get_errors() == []
     assert conf.retention("audit") == dict.fromkeys(FINAL, RetentionRule())
@@ -30,7 +30,7 @@ def test_rules(manual):
 
 
 def test_dry_run(manual):
-    page = manual("retention.md")
+    page = manual("reference/retention.md")
     JobFactory.create_batch(3, succeeded=True)
     Job.objects.update(finished_at=F("finished_at") - timedelta(days=2))
     page.run("How jobs are removed")

@@ -1,4 +1,4 @@
-"""Run the examples in docs/retries.md, and check its table of backoffs."""
+"""Run the examples in docs/reference/retries.md, and check its table of backoffs."""
 
 import re
 from dataclasses import replace
@@ -17,7 +17,7 @@ def format_duration(seconds):
 
 
 def test_backoff_table():
-    text = (ROOT / "docs/retries.md").read_text()
+    text = (ROOT / "docs/reference/retries.md").read_text()
     [header] = re.findall(r"^\| attempt \|.*", text, re.M)
     backoffs = [eval(code, vars(backoff)) for code in re.findall("`(.*?)`", header)]
     assert backoffs[0] == conf.backoff("default")
@@ -32,7 +32,7 @@ def test_backoff_table():
 
 
 def test_outcomes(manual):
-    page = manual("retries.md")
+    page = manual("reference/retries.md")
     shop = page.shop
     shop.shipping.create_label.side_effect = ConnectionError("The carrier is down.")
     page.run()

@@ -1,4 +1,4 @@
-"""Tests that the Python examples in docs/scaling.md behave as documented."""
+"""Tests that the Python examples in docs/reference/scaling.md behave as documented."""
 
 import pytest
 from django.contrib.auth.models import User
@@ -12,10 +12,14 @@ from tests.support.processes import ROOT
 
 [ROUTER] = [
     block
-    for block in documents.blocks("python", (ROOT / "docs/scaling.md").read_text())
+    for block in documents.blocks(
+        "python", (ROOT / "docs/reference/scaling.md").read_text()
+    )
     if "class JobsRouter" in block
 ]
-ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())[1]
+ON_COMMIT = documents.blocks(
+    "python", (ROOT / "docs/reference/transactions.md").read_text()
+)[1]
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -82,7 +86,7 @@ def test_dispatch_on_commit(jobs_router):
 
 
 def test_nested_transaction_stores_order_and_job(manual):
-    page = manual("scaling.md")
+    page = manual("reference/scaling.md")
     append_to_module("tasks", "from tests.tasks import record_effect as send_receipt")
     page.run("Multi-primary mode")
     assert page.shell["Order"].objects.get(pk=42).status == "paid"

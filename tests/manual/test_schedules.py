@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/schedules.md behave as documented."""
+"""Tests that the examples in docs/reference/schedules.md behave as documented."""
 
 import pytest
 
@@ -17,11 +17,11 @@ from tests.support.scheduling import (
     nth_tick,
 )
 
-TEXT = (ROOT / "docs/schedules.md").read_text()
+TEXT = (ROOT / "docs/reference/schedules.md").read_text()
 
 
 def test_examples_in_order(manual):
-    page = manual("schedules.md")
+    page = manual("reference/schedules.md")
     page.run("", "Intervals")
     assert {*declare("default").added} == {"shop.tasks.refresh_index", "full index"}
     page.run("Schedules made at run time", "Pause, resume, run now")
@@ -37,7 +37,7 @@ def test_examples_in_order(manual):
 
 
 def test_receiver_example(manual):
-    page = manual("schedules.md")
+    page = manual("reference/schedules.md")
     page.run("", "Schedules made at run time", "Change or decline a tick")
     first, second = (
         create_schedule(

@@ -1,4 +1,4 @@
-"""Run the examples in docs/steps.md, with and without the guesses for older tasks."""
+"""Run the examples in docs/reference/steps.md, with and without the guesses for older tasks."""
 
 import csv
 from collections import Counter
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("needs_no_guess")
 @pytest.fixture
 def shop(manual):
     """Return the shop with the guide's tasks, none of which has run."""
-    page = manual("steps.md")
+    page = manual("reference/steps.md")
     for block in page.blocks():
         if block.language == "python":
             block.run()
@@ -43,7 +43,7 @@ def add_orders(shop, count):
 
 
 def test_examples(manual):
-    page = manual("steps.md")
+    page = manual("reference/steps.md")
     page.run()
     page.shop.payments.charge.assert_called_once()
     page.shop.shipping.create_label.assert_called_once()

@@ -1,4 +1,4 @@
-"""Run the example in docs/steps_reference.md."""
+"""Run the example in docs/reference/steps_reference.md."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from django_leasequeue.testing import run_jobs
 
 @pytest.mark.usefixtures("needs_no_guess")
 def test_concurrent_async_steps(manual):
-    page = manual("steps_reference.md")
+    page = manual("reference/steps_reference.md")
     page.run()
     calls = []
 

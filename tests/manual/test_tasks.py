@@ -1,4 +1,4 @@
-"""Run the examples in docs/tasks.md."""
+"""Run the examples in docs/reference/tasks.md."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from django_leasequeue.testing import moving_clock, run_jobs
 
 @pytest.fixture
 def page(manual):
-    page = manual("tasks.md")
+    page = manual("reference/tasks.md")
     page.run("Write a task", "Dispatch")
     return page
 

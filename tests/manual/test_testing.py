@@ -1,4 +1,4 @@
-"""Run the example tests in docs/testing.md."""
+"""Run the example tests in docs/reference/testing.md."""
 
 import unittest
 
@@ -9,7 +9,7 @@ from django_leasequeue.testing import capture_jobs, run_jobs
 
 @pytest.mark.usefixtures("needs_no_guess")
 def test_examples(manual):
-    page = manual("testing.md")
+    page = manual("reference/testing.md")
     page.run()
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromModule(page.shop.tests).run(result)

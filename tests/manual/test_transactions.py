@@ -1,4 +1,4 @@
-"""Run the examples in docs/transactions.md."""
+"""Run the examples in docs/reference/transactions.md."""
 
 import pytest
 from django.contrib.auth.models import User
@@ -12,7 +12,7 @@ from tests.support.job_rows import claim
 
 @pytest.fixture
 def shop(manual):
-    page = manual("transactions.md")
+    page = manual("reference/transactions.md")
     page.run()
     return page.shop
 

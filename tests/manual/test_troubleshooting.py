@@ -1,4 +1,4 @@
-"""Check the examples and tables of docs/troubleshooting.md."""
+"""Check the examples and tables of docs/reference/troubleshooting.md."""
 
 import warnings
 
@@ -14,7 +14,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
-PAGE = (ROOT / "docs/troubleshooting.md").read_text()
+PAGE = (ROOT / "docs/reference/troubleshooting.md").read_text()
 
 
 def documented_kinds(heading):
@@ -23,7 +23,7 @@ def documented_kinds(heading):
 
 
 def test_examples(manual):
-    page = manual("troubleshooting.md")
+    page = manual("reference/troubleshooting.md")
     JobFactory(pk=41, task="shop.tasks.send_receipt", queue="mail", args=[42])
     with temporary_task(lambda order_id: None, name="shop.tasks.send_receipt"):
         page.run("My job doesn't run", "What happened to my job?", "Causes", "Events")
@@ -35,7 +35,7 @@ def test_examples(manual):
 
 def test_filter_applies_only_to_the_warnings_of_the_package(manual):
     warnings.simplefilter("ignore")
-    manual("troubleshooting.md").run("How do I filter the warnings?")
+    manual("reference/troubleshooting.md").run("How do I filter the warnings?")
     warnings.warn("Another library's warning.", RuntimeWarning, stacklevel=1)
     with pytest.raises(LeaseQueueWarning, match="may run twice"):
         JobFactory().save()

@@ -1,4 +1,4 @@
-"""Run the examples of docs/types.md. Static type checks are in tests/typing."""
+"""Run the examples of docs/reference/types.md. Static type checks are in tests/typing."""
 
 import django
 
@@ -7,7 +7,7 @@ from django_leasequeue.models import Job
 
 
 def test_examples(manual, settings):
-    page = manual("types.md")
+    page = manual("reference/types.md")
     page.run("", "Fixtures")
     with testing.moving_clock() as clock:
         page.shop.tests.test_delayed_charge(

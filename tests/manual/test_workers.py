@@ -1,4 +1,4 @@
-"""Check that the code samples and commands in docs/workers.md work as described."""
+"""Check that the code samples and commands in docs/reference/workers.md work as described."""
 
 import shlex
 from unittest import mock
@@ -15,7 +15,7 @@ from tests.manual.shop import append_to_module
 from tests.support import documents
 from tests.support.processes import ROOT
 
-WORKERS_PAGE = (ROOT / "docs/workers.md").read_text()
+WORKERS_PAGE = (ROOT / "docs/reference/workers.md").read_text()
 IMPORT_CATALOG = """
 from django_leasequeue import task
 
@@ -49,14 +49,14 @@ def test_queue_selection_table():
 
 
 def test_worker_output(manual):
-    manual("incidents.md").blocks("Pause, fix and retry")[1].run()
-    page = manual("workers.md")
+    manual("reference/incidents.md").blocks("Pause, fix and retry")[1].run()
+    page = manual("reference/workers.md")
     page.shop.tasks.send_receipt.dispatch(42)
     page.run("")
 
 
 def test_pause_and_resume(manual):
-    page = manual("workers.md")
+    page = manual("reference/workers.md")
     commands, python, *_ = page.blocks("Pause and resume")
     page.settings.LEASEQUEUE = {"QUEUES": {"mail": {}}}
     commands.run()
@@ -68,11 +68,11 @@ def test_pause_and_resume(manual):
 
 def test_maintenance(manual, monkeypatch):
     monkeypatch.setattr(pausequeue, "connections", ["default"])
-    manual("workers.md").run("Stop everything for maintenance")
+    manual("reference/workers.md").run("Stop everything for maintenance")
 
 
 def test_timed_pause(manual):
-    page = manual("workers.md")
+    page = manual("reference/workers.md")
     page.run("Pause for a while")
     response = mock.Mock(status_code=429, headers={"Retry-After": "3600"})
     page.shop.search.update.return_value = response
@@ -90,7 +90,7 @@ def interrupt_job(**how):
 
 
 def test_max_recoveries_table(manual):
-    page = manual("workers.md")
+    page = manual("reference/workers.md")
     append_to_module("tasks", IMPORT_CATALOG)
     rows = documents.table("crash", WORKERS_PAGE)
     assert len(rows) == 5
@@ -112,7 +112,7 @@ def test_max_recoveries_table(manual):
     [({"death": "killed"}, "WorkersLost"), ({"why": "worker_stops"}, "Discard")],
 )
 def test_task_that_must_not_run_twice(manual, how, error):
-    page = manual("workers.md")
+    page = manual("reference/workers.md")
     page.run("Tasks that must not run twice")
     page.shop.tasks.buy_label.dispatch(42)
     interrupt_job(**how)
@@ -123,7 +123,7 @@ def test_task_that_must_not_run_twice(manual, how, error):
 
 
 def test_run_one_job(manual):
-    page = manual("workers.md")
+    page = manual("reference/workers.md")
     page.run("Tasks that must not run twice", "Run one job")
     assert "`runjobs --job 41`" in WORKERS_PAGE
     job = page.shop.tasks.buy_label.dispatch(42).job

@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/workflows.md behave as documented."""
+"""Tests that the examples in docs/reference/workflows.md behave as documented."""
 
 import re
 
@@ -13,7 +13,7 @@ from tests.support import documents
 @pytest.fixture
 def page(manual):
     """Return the page after its import has failed and the bad line has been fixed."""
-    page = manual("workflows.md")
+    page = manual("reference/workflows.md")
     page.run("Import a catalog", "When a predecessor does not succeed")
     assert not page.shop.models.Catalog.objects.get().is_published
     page.blocks("Resume a workflow")[0].run()
@@ -80,7 +80,7 @@ def test_groups_and_followers(page, mailoutbox):
 
 
 def test_splitting_job_is_outside_its_workflow(manual, settings, tmp_path):
-    page = manual("workflows.md")
+    page = manual("reference/workflows.md")
     for block in page.blocks("Import a catalog")[:2]:
         block.run()
     page.run("Split the file in a job")

@@ -22,52 +22,61 @@ class DocumentedRace(Enum):
     """A race condition that the manual allows. The value is (section in docs/, description)."""
 
     FOLLOWER_CHECK = (
-        "workflows.md#how-soon-a-follower-starts",
+        "reference/workflows.md#how-soon-a-follower-starts",
         "Followers are checked at any moment.",
     )
-    BUSY = "jobs.md#manage-jobs", "An action lists a job as busy that is being changed."
-    GONE = "jobs.md#manage-jobs", "An action lists a job that was just removed as gone."
+    BUSY = (
+        "reference/jobs.md#manage-jobs",
+        "An action lists a job as busy that is being changed.",
+    )
+    GONE = (
+        "reference/jobs.md#manage-jobs",
+        "An action lists a job that was just removed as gone.",
+    )
     PER_JOB_ACTION = (
-        "jobs.md#manage-jobs",
+        "reference/jobs.md#manage-jobs",
         "An action on several jobs treats each by itself.",
     )
     RESUME_SELECTS_FIRST = (
-        "workflows.md#changes-during-a-resume",
+        "reference/workflows.md#changes-during-a-resume",
         "A resume selects its jobs first, and retries them later.",
     )
     WORKER_SKIPS_LOCKED = (
-        "transactions.md#what-a-dispatch-locks",
+        "reference/transactions.md#what-a-dispatch-locks",
         "A worker doesn't claim, renew, settle or remove a locked job.",
     )
     CLAIM_IN_PARTS = (
-        "workers.md#when-a-worker-dies",
+        "reference/workers.md#when-a-worker-dies",
         "A worker recovers lost jobs, and claims each further job, at a moment of its own.",
     )
     BETWEEN_CALLS = (
-        "dedup.md#isolation-levels",
+        "reference/dedup.md#isolation-levels",
         "A transaction sees what others commit between its calls.",
     )
     LATE_WRITE = (
-        "transactions.md#the-order-of-calls",
+        "reference/transactions.md#the-order-of-calls",
         "A run can end before a request to stop, or a mark, reaches its row.",
     )
     SUPERSEDE_AFTER_COMMIT = (
-        "concurrency.md#only-the-newest",
+        "reference/concurrency.md#only-the-newest",
         "After its commit a dispatch supersedes the older jobs that it finds then.",
     )
     STAYS_LOCKED = (
-        "concurrency.md#only-the-newest",
+        "reference/concurrency.md#only-the-newest",
         "An older job that stays locked is not superseded.",
     )
     UNCOUNTED_DUPLICATE = (
-        "dedup.md#deduplication",
+        "reference/dedup.md#deduplication",
         "`suppressed` can miss a skipped duplicate.",
     )
     BOTH_SURVIVE = (
-        "concurrency.md#only-the-newest",
+        "reference/concurrency.md#only-the-newest",
         "Two jobs that are dispatched at once may both survive.",
     )
-    DEADLOCK = "dedup.md#errors", "A deadlock rolls the caller's transaction back."
+    DEADLOCK = (
+        "reference/dedup.md#errors",
+        "A deadlock rolls the caller's transaction back.",
+    )
 
 
 def possible_races(overlap, may_meet_lock, waited_long):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tests.support.processes import ROOT
 
 README = (ROOT / "README.md").read_text()
-DEDUP_PAGE = (ROOT / "docs/dedup.md").read_text()
+DEDUP_PAGE = (ROOT / "docs/reference/dedup.md").read_text()
 # An unindented comment in a Python block, such as "# settings.py", gives the location
 # in the reader's project of the code below it.
 LOCATION_COMMENT = re.compile(

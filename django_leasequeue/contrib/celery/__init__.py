@@ -1,6 +1,6 @@
 """A bridge that makes this queue the broker and result backend of a Celery app.
 
-Celery's own code builds each message and runs each task. See docs/celery.md.
+Celery's own code builds each message and runs each task. See docs/reference/celery.md.
 
 - Sending: transport.py receives a message from Celery, and sending.py dispatches it as
   a job. messages.py defines how the job holds the message.

@@ -404,7 +404,7 @@ def search_trigram_index(
     """Return the primary keys of `rows` by using the optional trigram index.
 
     `rows` must already be filtered by the search term `word`. Return None if the
-    project has not created the index (see docs/admin.md), if the term contains no
+    project has not created the index (see docs/reference/admin.md), if the term contains no
     trigram, or if more than `limit` rows match.
     """
     connection = connections[rows.db]

@@ -15,7 +15,7 @@ MySQL and MariaDB always lock the rows first.
 Step 3 locks rows as it reads them, and skips rows that are already locked (SKIP LOCKED;
 SQLite has one write lock instead). Otherwise all workers would compete for the same
 rows. Jobs whose worker was lost are claimed separately, because each must run in a
-process of its own: see docs/workers.md.
+process of its own: see docs/reference/workers.md.
 
 A due job is skipped if:
 

@@ -340,7 +340,7 @@ def build_release_columns(
     - `death`: how the worker died, or None for a shutdown. It is added to the job's
       errors. It also counts as a crash, unless the job is now cancelled or restarted.
     - `solo`: whether the worker was running only this job. Only then is the job blamed
-      for the crash: see docs/workers.md.
+      for the crash: see docs/reference/workers.md.
     - `why`: the reason for a shutdown, which is added to the job's events. None adds no
       event.
 

@@ -67,7 +67,7 @@ _LARGE_COLUMNS = {
 
 
 class CauseKind(StrEnum):
-    """The kinds of Cause. docs/troubleshooting.md lists each kind with its data."""
+    """The kinds of Cause. docs/reference/troubleshooting.md lists each kind with its data."""
 
     # The job's row is missing or has an unknown status.
     JOB_NOT_FOUND = "gone"

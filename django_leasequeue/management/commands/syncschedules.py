@@ -20,7 +20,7 @@ from django_leasequeue.tasks import registry
 
 
 class Command(StrictOptionsCommand):
-    """Save the schedules defined in code to the database. See docs/schedules.md."""
+    """Save the schedules defined in code to the database. See docs/reference/schedules.md."""
 
     help = (
         "Stores the schedules that tasks declare, as each worker does at startup. Use it in a "

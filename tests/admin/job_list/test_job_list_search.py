@@ -125,7 +125,7 @@ def test_name_and_value_are_also_searched_as_text(admin_client):
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_documented_trigram_index_finds_jobs_of_any_age(admin_client, monkeypatch):
-    [sql] = documents.blocks("sql", (ROOT / "docs/admin.md").read_text())
+    [sql] = documents.blocks("sql", (ROOT / "docs/reference/admin.md").read_text())
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_trgm'")
         if cursor.fetchone() is None:

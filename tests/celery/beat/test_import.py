@@ -88,7 +88,7 @@ def run_import(*arguments):
 
 def test_documented_output(create_row, settings):
     create_row("Sales report")
-    Page("commands.md", None, settings).run("importcelerybeat")
+    Page("reference/commands.md", None, settings).run("importcelerybeat")
 
 
 def test_interval_keeps_its_times_and_options(create_row, requests):
@@ -248,4 +248,4 @@ def test_output_in_the_manual(create_row):
     create_row("sync-tea-house")
     create_row("sync-book-nook", enabled=False)
     output = run_import("--dry-run")
-    assert f"--dry-run\n{output}```" in (ROOT / "docs/celery.md").read_text()
+    assert f"--dry-run\n{output}```" in (ROOT / "docs/reference/celery.md").read_text()

@@ -1,4 +1,4 @@
-"""A router's db_for_queue() spreads queues over several databases, as docs/scaling.md says."""
+"""A router's db_for_queue() spreads queues over several databases, as the manual says."""
 
 import io
 from dataclasses import replace

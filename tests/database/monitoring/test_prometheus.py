@@ -21,7 +21,7 @@ from tests.support.helpers import failing_statements
 from tests.support.processes import ROOT
 from tests.support.scheduling import create_schedule
 
-MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
+MONITORING_PAGE = (ROOT / "docs/reference/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
 DASHBOARD = (ROOT / "docs/monitoring/grafana.json").read_text()
 TOKEN = "t" * 16

@@ -1,4 +1,4 @@
-"""Tests that a task ported by the tables of docs/coming_from.md behaves like the original.
+"""Tests that a task ported by the tables of coming_from.md behaves like the original.
 
 Both sides of a row are read from the page. Celery's side runs on the real Celery. huey
 isn't installed, so its tests state what huey 3.5 does.
@@ -28,7 +28,7 @@ from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.django_db
-DOC_TEXT = (ROOT / "docs/coming_from.md").read_text()
+DOC_TEXT = (ROOT / "docs/reference/coming_from.md").read_text()
 NAMES = {
     item.__name__: item
     for item in (Cancel, Exponential, Fixed, Retry, Snooze, chain, cron, crontab)

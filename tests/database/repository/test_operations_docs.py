@@ -23,7 +23,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
-MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
+MONITORING_PAGE = (ROOT / "docs/reference/monitoring.md").read_text()
 URLS, SENTRY, JSON_LOG, JOB_LOG, _, TRACING = documents.blocks(
     "python", MONITORING_PAGE
 )
@@ -44,7 +44,9 @@ def test_restored_backup_snippet_cancels_jobs_and_pauses_schedules():
     for trait in ({}, {"scheduled": True}, {"leased": True}):
         JobFactory(**trait)
     Schedule.objects.put("sum", tasks.add, every(minutes=1), args=[1, 2])
-    *_, code = documents.blocks("python", (ROOT / "docs/deployment.md").read_text())
+    *_, code = documents.blocks(
+        "python", (ROOT / "docs/reference/deployment.md").read_text()
+    )
     exec(code, {})
     assert [job.status for job in Job.objects.all()] == ["cancelled"] * 3
     assert Schedule.objects.get().paused_at is not None

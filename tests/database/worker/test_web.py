@@ -39,7 +39,11 @@ from tests.support.timed_workers import HEADERS, TOKEN, call_view
 from tests.support.workers import status_counts
 
 pytestmark = pytest.mark.django_db(transaction=True)
-DOCS = (ROOT / "docs/deployment.md").read_text().partition("### A URL for a cron")[2]
+DOCS = (
+    (ROOT / "docs/reference/deployment.md")
+    .read_text()
+    .partition("### A URL for a cron")[2]
+)
 
 
 def get_process_state():

@@ -762,12 +762,14 @@ DOCUMENTED_CHECK_RE = re.compile(
 def documented_check_ids():
     return [
         match[0]
-        for match in DOCUMENTED_CHECK_RE.findall((ROOT / "docs/checks.md").read_text())
+        for match in DOCUMENTED_CHECK_RE.findall(
+            (ROOT / "docs/reference/checks.md").read_text()
+        )
     ]
 
 
 def test_docs_list_exactly_the_ids_of_the_code():
-    """docs/checks.md has one line for each id, in order."""
+    """docs/reference/checks.md has one line for each id, in order."""
     package = ROOT / "django_leasequeue"
     sources = [
         *package.glob("checks/*.py"),

@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/deployment.md are valid and allow time for shutdown."""
+"""Tests that the examples in docs/reference/deployment.md are valid and allow time for shutdown."""
 
 import configparser
 import json
@@ -14,7 +14,7 @@ from django.core.management import load_command_class
 from tests.support import documents
 from tests.support.processes import ROOT
 
-PAGE = (ROOT / "docs/deployment.md").read_text()
+PAGE = (ROOT / "docs/reference/deployment.md").read_text()
 # Time that a worker needs after its shutdown timeout to release unfinished jobs.
 RELEASE_SECONDS = 5
 MISSING_EXTRA_REASON = "Comes with the `deployment` extra"

@@ -46,14 +46,14 @@ def test_steps_install_the_vendored_wheel_and_start_a_worker(tmp_path):
         command = [sys.executable, *prefix, *arguments]
         subprocess.run(command, cwd=cwd, env=env, check=True)
 
-    page = (ROOT / "docs/is_it_for_you.md").read_text()
+    page = (ROOT / "docs/guide/is_it_for_you.md").read_text()
     [build] = re.findall(r"\$ (python -m pip wheel .*) ~/django_leasequeue", page)
     run(*build.split(), "--no-build-isolation", ROOT, cwd=project)
     (project / "requirements.txt").write_text(documents.blocks("text", page)[0])
     (project / "manage.py").write_text(MANAGE_PY)
     (project / "settings.py").write_text(SETTINGS_PY)
 
-    page = (ROOT / "docs/deployment.md").read_text()
+    page = (ROOT / "docs/reference/deployment.md").read_text()
     *steps, last_step = documents.blocks("dockerfile", page)[0].splitlines()
     for step in steps:
         match shlex.split(step):

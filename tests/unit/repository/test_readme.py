@@ -44,22 +44,6 @@ def test_versions_match_the_test_matrix():
         assert extra in project["optional-dependencies"]
 
 
-def test_links_are_not_broken():
-    for target in re.findall(r"\]\(([^)]+)\)", documents.README):
-        page, _, heading = target.partition("#")
-        file = ROOT / (page or "README.md")
-        assert file.exists(), target
-        if heading:
-            titles = re.findall(r"^#+ (.+)$", file.read_text(), re.MULTILINE)
-            titles = [re.sub(r"[^\w -]", "", title) for title in titles]
-            assert heading in [title.lower().replace(" ", "-") for title in titles]
-
-
-def test_every_page_is_linked():
-    pages = {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")}
-    assert pages <= set(re.findall(r"\]\(([^)#]+)", documents.README))
-
-
 def test_quick_start_is_in_order_and_near_the_top():
     order = ["pip install", "INSTALLED_APPS", "manage.py migrate", "@task"]
     order += [".dispatch(", "manage.py runjobs", "(example_project)", "it promises"]

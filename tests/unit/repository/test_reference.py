@@ -54,12 +54,12 @@ WORKER_ONLY_ATTRIBUTES = {
     "step_store",
     "database",
 }
-API_ROW = re.compile(r"\| `([\w.]+)(\(.*?\))?` \| (.+) \| \[.+\]\(\w+\.md.*\) \|")
+API_ROW = re.compile(r"\| `([\w.]+)(\(.*?\))?` \| (.+) \| \[.+\]\([\w./]+\.md.*\) \|")
 COMMAND_NAMES = [module.name for module in pkgutil.iter_modules(commands.__path__)]
 
 
 def page(name):
-    return (ROOT / f"docs/{name}.md").read_text()
+    return (ROOT / f"docs/reference/{name}.md").read_text()
 
 
 def section(text, title):
@@ -257,13 +257,13 @@ def directives():
     """Return the autodoc directives of the site as (kind, dotted name, options) tuples."""
     return re.findall(
         r"^\.\. auto(\w+):: ([\w.]+)(?:\(\))?\n((?:   :.*\n)*)",
-        page("api/docstrings"),
+        page("docstrings"),
         re.M,
     )
 
 
 def api_rows():
-    """Yield (owner, name, parameters, description) for each row of docs/api.md."""
+    """Yield (owner, name, parameters, description) for each row of docs/reference/api.md."""
     for text in page("api").split("\n## ")[1:]:
         module = text.partition("\n")[0].replace("Other modules", "django_leasequeue")
         for row in re.findall(r"^\| `.*", text, re.M):
@@ -329,7 +329,7 @@ def test_api_page_lists_every_public_name():
         if inspect.isclass(cls := getattr(owner, name)):
             members = ["as_dict", *re.findall(r"`(\w+)", description)]
             listed |= {(cls, member) for member in members}
-    # The context's attributes are listed in docs/options.md.
+    # The context's attributes are listed in docs/reference/options.md.
     listed |= {
         (JobContext, name)
         for name, value in vars(JobContext).items()
@@ -349,7 +349,7 @@ def test_release_snapshot_records_every_public_name():
         for owner, name in published_names()
         if inspect.ismodule(owner)
     }
-    for path in (ROOT / "docs").glob("*.md"):
+    for path in (ROOT / "docs").rglob("*.md"):
         imports = r"from (django_leasequeue\S*) import (\([^)]+|[\w, ]+)"
         for module, names in re.findall(imports, path.read_text()):
             public |= {(module, name) for name in re.findall(r"\w+", names)}
@@ -382,7 +382,7 @@ def test_api_page_shows_the_real_signatures():
 
 
 def test_guarantees_name_tests_that_exist():
-    links = re.findall(r"\[`(\w+)`\]\(\.\./([\w/.]+)\)", page("guarantees"))
+    links = re.findall(r"\[`(\w+)`\]\(\.\./\.\./([\w/.]+)\)", page("guarantees"))
     assert len(links) > 30
     for name, file in links:
         text = (ROOT / file).read_text()

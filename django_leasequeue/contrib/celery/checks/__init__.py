@@ -1,4 +1,4 @@
-"""System checks that name what the bridge does not honour. See docs/checks.md.
+"""System checks that name what the bridge does not honour. See docs/reference/checks.md.
 
 Each check is a function of the Celery app that yields messages.
 """

@@ -48,7 +48,7 @@ def test_one_job_per_dedup_id_despite_rollbacks():
             except DeliberateRollback:
                 rolled_back += 1
             except OperationalError as error:
-                # Retry the transaction, as docs/dedup.md tells callers to.
+                # Retry the transaction, as docs/reference/dedup.md tells callers to.
                 assert db.is_transient(error, connection)
                 retries += 1
                 continue

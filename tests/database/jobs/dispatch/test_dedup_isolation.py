@@ -192,7 +192,7 @@ def expected_outcome(outcome, flag, holder):
 
 
 def error_code(error):
-    """Return the error's name or code as it appears in docs/dedup.md."""
+    """Return the error's name or code as it appears in docs/reference/dedup.md."""
     if isinstance(error, DispatchConflict):
         return "DispatchConflict"
     if DATABASE == "postgres":
@@ -201,7 +201,7 @@ def error_code(error):
 
 
 def test_documented_isolation_table_matches():
-    """The table in docs/dedup.md matches LEVELS for this database."""
+    """The table in docs/reference/dedup.md matches LEVELS for this database."""
     shown = dict.fromkeys(LEVELS, (RIGHT, RIGHT))  # the docs list only exceptions
     for databases, level, *cells in documents.table("database", documents.DEDUP_PAGE):
         if DATABASE in databases.lower():

@@ -1,4 +1,4 @@
-"""Tests for each database error in docs/dedup.md, inside and outside transactions.
+"""Tests for each database error in docs/reference/dedup.md, inside and outside transactions.
 
 The callers are threads with real transactions. Errors that can't be provoked reliably,
 such as a three-way deadlock, are injected in place of a statement.
@@ -234,7 +234,7 @@ def prepare(way):
 
 
 def test_documented_transient_errors_match():
-    """The transient errors listed in docs/dedup.md match these tables for this database."""
+    """The transient errors that the manual lists match these tables for this database."""
     shown = {}
     for error_name, codes, inside in re.findall(
         r"^\| A ([\w ]+?)(?: failure)? \| ([^|`]+) \| `(\w+)`",
@@ -452,7 +452,7 @@ def test_taking_ids_in_opposite_order_deadlocks_one_caller(dispatch):
 
 # --- The docs
 
-# Maps each error listed in docs/dedup.md to the tests that cover it.
+# Maps each error listed in docs/reference/dedup.md to the tests that cover it.
 TESTS_BY_DOCUMENTED_ERROR = {
     "A deadlock": [test_transient_error_inside_transaction_is_not_retried],
     "A serialization failure": [test_transient_error_inside_transaction_is_not_retried],

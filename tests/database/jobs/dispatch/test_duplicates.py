@@ -183,7 +183,7 @@ def test_dedup_outcome_matrix(state, dispatch):
 
 
 def test_documented_outcome_table_matches():
-    """The table in docs/dedup.md and its rule for combined options predict every outcome."""
+    """The manual's table and its rule for combined options predict every outcome."""
     rows = documents.table("option | pending", documents.DEDUP_PAGE)
     for flag_names, cells in EXPECTED_BY_FLAGS.items():
         applying = [row[1:] for row in rows if row[0].strip("`") in flag_names.split()]

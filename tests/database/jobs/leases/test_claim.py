@@ -81,7 +81,7 @@ def test_queues_in_strict_order():
     [({"priority": 1}, {"priority": 0}), ({"queue": "a"}, {"queue": "b"})],
 )
 def test_urgent_jobs_always_go_first(urgent, ordinary):
-    """As docs/workers.md describes, ordinary jobs wait while any urgent job is due."""
+    """As docs/reference/workers.md describes, ordinary jobs wait while any urgent job is due."""
     waiting = JobFactory(**ordinary, run_at=from_now(-1000))
     for _ in range(5):
         next_one = JobFactory(**urgent)

@@ -28,8 +28,12 @@ from tests.tasks import add
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 ADD = "tests.tasks.add"
-# The keys allowed in each cause's data, as documented in docs/troubleshooting.md.
-CAUSES = (ROOT / "docs/troubleshooting.md").read_text().partition("\n## Causes\n")[2]
+# The keys allowed in each cause's data, as documented in docs/reference/troubleshooting.md.
+CAUSES = (
+    (ROOT / "docs/reference/troubleshooting.md")
+    .read_text()
+    .partition("\n## Causes\n")[2]
+)
 DOCUMENTED_DATA_KEYS = {
     kind: set(re.findall(r"`(\w+)`", names))
     for kind, names in re.findall(

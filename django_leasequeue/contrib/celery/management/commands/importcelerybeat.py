@@ -18,7 +18,7 @@ from django_leasequeue.models import Schedule
 
 
 class Command(BaseCommand):
-    """Import the periodic tasks of django-celery-beat. See docs/commands.md."""
+    """Import the periodic tasks of django-celery-beat. See docs/reference/commands.md."""
 
     help = (
         "Creates or updates a schedule for each periodic task of django-celery-beat. Stop "
