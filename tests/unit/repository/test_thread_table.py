@@ -1,4 +1,4 @@
-"""Check that the table of threads in CONTRIBUTING.md is complete."""
+"""Check that the table of threads in docs/internals/threads.md is complete."""
 
 import re
 from pathlib import Path
@@ -15,8 +15,7 @@ HELPERS = {"threads.py", "thread_pool.py"}
 
 
 def test_table_lists_each_thread_and_each_file_that_starts_one():
-    guide = (ROOT / "CONTRIBUTING.md").read_text()
-    table = guide.partition("\n## Threads\n")[2].partition("\n## ")[0]
+    table = (ROOT / "docs/internals/threads.md").read_text()
     first_column = "".join(re.findall(r"^\|[^|]*", table, re.MULTILINE))
     names, files = set(), set()
     for path in ROOT.glob("django_leasequeue/**/*.py"):
@@ -25,4 +24,4 @@ def test_table_lists_each_thread_and_each_file_that_starts_one():
             if path.name not in HELPERS:
                 files.add(path.relative_to(ROOT).as_posix())
     assert set(re.findall(r"`([a-z-]+)`", first_column)) == names
-    assert set(re.findall(r"\((\S+\.py)\)", table)) == files
+    assert set(re.findall(r"\(\.\./\.\./(\S+\.py)\)", table)) == files
