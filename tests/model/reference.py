@@ -15,7 +15,7 @@ Conventions:
 - Operations on several jobs group the job names by result, for example {"cancelled":
   {1, 2}, "unchanged": {3}}.
 
-The glossary in docs/reference/concepts.md defines terms such as run, round, holder and follower.
+docs/reference/glossary.md defines terms such as run, round, holder and follower.
 """
 
 from collections import Counter
