@@ -114,13 +114,19 @@ def register_task(
 
     This works like `@task(takes_context=True)`, but can be called from anywhere, and
     again to replace the options. `name` is required. `module` is the task module whose
-    import registers the same task in a worker.
+    import registers the same task in a worker. If the function raises `UnknownTask(name)`,
+    the job waits for a deploy as if the task weren't registered.
 
     `sender` replaces the plain dispatch when a user starts the task by hand. See
     TaskSender for its interface.
 
     `before_outcome(context, failure)` follows each run of a sync task without `atomic`.
-    It may return a function whose writes commit with the outcome. See docs/reference/api.md.
+    `failure` is an EndedRun if the job is about to fail, even from a crash or a timeout,
+    and otherwise None. The hook may return a function, which the worker calls in the
+    transaction that stores the outcome, and again after a rollback. An interrupted run
+    skips that function. If the function raises, the job fails, and the hook is called once
+    more. After a kill at the timeout, both calls follow the stored failure, and happen at
+    most once.
     """
     keywords: dict[str, Any] = {**options, "before_outcome": before_outcome}
     task_options = TaskOptions(
@@ -177,7 +183,8 @@ def add_argument_redactor(
 
     `get_option` takes the task's name and the job's `kwargs`, and returns a value for
     `redact`, or None. The name "progress" stands for the data of a progress report.
-    Unlike a task's own option, the value doesn't change stored errors.
+    Unlike a task's own option, the value doesn't change stored errors. If
+    `get_option(task_name, {})` returns a value, searches skip that task's arguments.
     """
     registry.argument_redactors.append(get_option)
 

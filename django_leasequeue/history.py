@@ -66,7 +66,7 @@ _SIGKILL_DESCRIPTION = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
-    """The kinds of events in a job's timeline. See docs/reference/troubleshooting.md."""
+    """The kinds of events in a job's timeline, such as `Kind.CLAIMED`."""
 
     DISPATCHED = "dispatched"
     SUPPRESSED = "suppressed"

@@ -215,7 +215,9 @@ class UpdateNotifyTriggers(_SQLOperation):
 
 
 class StampChanges(_SQLOperation):
-    """Make PostgreSQL record which transaction last moved each job. See db/snapshots/stamps.py.
+    """Make PostgreSQL record which transaction last moved each job.
+
+    See db/snapshots/stamps.py.
 
     This does nothing on other databases. In a migration with `atomic = False`, the
     indexes are built without blocking writes. The operation is idempotent. `model` is
@@ -229,7 +231,9 @@ class StampChanges(_SQLOperation):
 
 
 class IndexTokens(_SQLOperation):
-    """Rebuild PostgreSQL's index on the claim token. See db/schema/token_index.py.
+    """Rebuild PostgreSQL's index on the claim token.
+
+    See db/schema/token_index.py.
 
     This does nothing on other databases. In a migration with `atomic = False`, no writes
     are blocked. The operation is idempotent.

@@ -85,7 +85,13 @@ _JSON_OUTPUT_FIELDS = (
 def add_arguments(parser: ArgumentParser) -> None:
     """Add the options of `jobs schedules`."""
     add = parser.add_argument
-    add("action", nargs="?", choices=list(_OPTIONS_BY_ACTION), default="list")
+    add(
+        "action",
+        nargs="?",
+        choices=list(_OPTIONS_BY_ACTION),
+        default="list",
+        help="What to do. Default: list.",
+    )
     add("name", type=validate_utf8_argument, nargs="?", help="The schedule's name.")
     add(
         "--search",

@@ -26,7 +26,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=_parse_timeout,
         default=stack_requests.DEFAULT_TIMEOUT_SECONDS,
         metavar="DURATION",
-        help="How long to wait for the worker (default: %(default)g seconds).",
+        help=f"How long to wait for the worker, up to {_MAX_TIMEOUT_SECONDS:g} seconds. "
+        "Default: %(default)g.",
     )
 
 
