@@ -35,16 +35,11 @@ from tests.browser.visitor import Visitor  # noqa: E402
 IMAGES = ROOT / "docs" / "images"
 COLOURS = 128
 JOBS = "/admin/leasequeue/job/"
-TALL_DESKTOP, SHORT_DESKTOP = (1280, 1000), (1280, 560)
+TALL_DESKTOP = (1280, 1000)
 # The screenshots used in the docs. Maps each image name to (page, size, theme).
 DOCS_SCREENSHOTS = {
     "job-list": ("jobs", chrome.DESKTOP, "light"),
-    "job-list-phone": ("jobs", chrome.PHONE, "dark"),
-    "job-page": ("job", TALL_DESKTOP, "light"),
-    "errors": ("errors", SHORT_DESKTOP, "light"),
-    "workflow": ("group", TALL_DESKTOP, "light"),
     "dashboard": ("dashboard", TALL_DESKTOP, "dark"),
-    "dashboard-phone": ("dashboard", chrome.PHONE, "light"),
 }
 
 

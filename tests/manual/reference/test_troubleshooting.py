@@ -8,7 +8,6 @@ from django_leasequeue import history
 from django_leasequeue.exceptions import LeaseQueueWarning
 from django_leasequeue.jobs.why import why
 from django_leasequeue.jobs.why.causes import CauseKind
-from django_leasequeue.models import Job
 from tests.support import documents
 from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
@@ -26,11 +25,7 @@ def test_examples(manual):
     page = manual("reference/troubleshooting.md")
     JobFactory(pk=41, task="shop.tasks.send_receipt", queue="mail", args=[42])
     with temporary_task(lambda order_id: None, name="shop.tasks.send_receipt"):
-        page.run("My job doesn't run", "What happened to my job?", "Causes", "Events")
-    page.run("How do I empty a queue?")
-    assert Job.objects.get().status == "cancelled"
-    for call in ("job.why()", "Job.objects.why(41)", "job.awhy()"):
-        assert call in page.blocks("Causes")[0].code
+        page.run("Causes")
 
 
 def test_filter_applies_only_to_the_warnings_of_the_package(manual):

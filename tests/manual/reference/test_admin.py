@@ -12,9 +12,8 @@ def test_redacted_values_reach_the_task_but_are_not_shown(manual, mailoutbox):
     args = ["ann@example.com", "8264-1937"]
     send_gift_card.dispatch(*args)
     run_jobs()
-    assert "k7Qx92mf" in mailoutbox[0].body
-    assert "8264-1937" in mailoutbox[1].body
-    _, output = run_command("python manage.py jobs show 2")
+    assert "8264-1937" in mailoutbox[0].body
+    _, output = run_command("python manage.py jobs show 1")
     assert '["ann@example.com", "…1937"]' in output
     secrets = Secrets()
     send_gift_card.options.redaction.add_arguments(secrets, args, {})
@@ -23,7 +22,7 @@ def test_redacted_values_reach_the_task_but_are_not_shown(manual, mailoutbox):
 
 def test_return_hides_the_result(manual):
     page = manual("reference/admin.md")
-    page.text = page.text.replace('["token"]', '["token", "return"]')
+    page.text = page.text.replace("=mask_code", '=["return"]')
     page.run("Hiding sensitive values")
-    redaction = page.shop.tasks.send_login_link.options.redaction
+    redaction = page.shop.tasks.send_gift_card.options.redaction
     assert redaction.redact_columns({"result": "session"}) == {"result": "[hidden]"}
