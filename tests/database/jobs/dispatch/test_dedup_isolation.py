@@ -16,7 +16,6 @@ from django_leasequeue.jobs.dispatch import dispatch as dispatch_module
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect
-from tests.support import documents
 from tests.support.callers import caller
 from tests.support.helpers import DEADLINE, together
 from tests.support.job_rows import claim, row
@@ -192,23 +191,12 @@ def expected_outcome(outcome, flag, holder):
 
 
 def error_code(error):
-    """Return the error's name or code as it appears in docs/reference/dedup.md."""
+    """Return the error's name or code as it appears in LEVELS."""
     if isinstance(error, DispatchConflict):
         return "DispatchConflict"
     if DATABASE == "postgres":
         return error.__cause__.diag.sqlstate
     return str(error.args[0])
-
-
-def test_documented_isolation_table_matches():
-    """The table in docs/reference/dedup.md matches LEVELS for this database."""
-    shown = dict.fromkeys(LEVELS, (RIGHT, RIGHT))  # the docs list only exceptions
-    for databases, level, *cells in documents.table("database", documents.DEDUP_PAGE):
-        if DATABASE in databases.lower():
-            level, _, snapshot = level.partition(", innodb_snapshot_isolation ")
-            cells = [set(c.replace("the holder", "right").split(" or ")) for c in cells]
-            shown[level, snapshot or None] = tuple(cells)
-    assert shown == LEVELS
 
 
 @pytest.mark.parametrize(

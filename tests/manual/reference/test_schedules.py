@@ -1,10 +1,11 @@
 """Tests that the examples in docs/reference/schedules.md behave as documented."""
 
+import re
+
 import pytest
 
 from django_leasequeue import cron, every
-from django_leasequeue.models import Job, Schedule
-from django_leasequeue.schedules import declare, lines
+from django_leasequeue.models import Schedule
 from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.testing import run_jobs
 from tests.support import documents
@@ -20,25 +21,25 @@ from tests.support.scheduling import (
 TEXT = (ROOT / "docs/reference/schedules.md").read_text()
 
 
-def test_examples_in_order(manual):
-    page = manual("reference/schedules.md")
-    page.run("", "Intervals")
-    assert {*declare("default").added} == {"shop.tasks.refresh_index", "full index"}
-    page.run("Schedules made at run time", "Pause, resume, run now")
-    assert [line.state for line in lines("default")] == ["active"] * 3
-    Schedule.objects.filter(name="shop.tasks.build_sales_report").run_now()
-    run_jobs()
-    assert [(job.queue, job.result) for job in Job.objects.order_by("pk")] == [
-        ("slow", None),
-        ("default", {"orders": 1}),
-        ("default", "Sales: 9.00"),
-    ]
-    assert page.shop.search.update.call_count == 2
+def test_paused_schedule_stays_paused_and_can_be_run_now(manual):
+    guide = manual("guide/schedules.md")
+    guide.run("A schedule for each customer")
+    guide.shop.tasks.subscribe(2, 7)
+    schedules = Schedule.objects.all()
+    assert schedules.pause(by="ann") == 1
+    guide.shop.tasks.subscribe(2, 8)
+    [(job, outcome)] = schedules.run_now(by="ann", args=[1])
+    assert (outcome, job.tick, job.meta["run_by"]) == ("added", None, "ann")
+    assert [result.outcome for result in schedules.run_now()] == ["skipped"]
+    assert schedules.resume() == 1
+    assert schedules.filter(name__startswith="report:").remove() == 1
+    assert [run.job.result for run in run_jobs()] == [{"orders": 1}]
 
 
 def test_receiver_example(manual):
     page = manual("reference/schedules.md")
-    page.run("", "Schedules made at run time", "Change or decline a tick")
+    manual("guide/schedules.md").run("A schedule for each customer")
+    page.run("Change or decline a tick")
     first, second = (
         create_schedule(
             every(hours=1, args=[seller]),
@@ -64,7 +65,8 @@ def test_options_table_lists_all_options():
 
 
 @pytest.mark.parametrize(
-    "expression", [row[0] for row in documents.table("example", TEXT)]
+    "expression",
+    [row[0] for row in documents.table("example", TEXT)] + re.findall(r"`@\w+`", TEXT),
 )
 def test_documented_cron_syntax(expression):
     assert cron(expression.strip("`")).text

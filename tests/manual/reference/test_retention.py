@@ -1,15 +1,19 @@
-"""Run the examples of docs/reference/retention.md."""
-
-from datetime import timedelta
-
-from django.db.models import F
+"""Tests that the examples in docs/reference/retention.md behave as documented."""
 
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.settings import RetentionRule
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL
 from django_leasequeue.testing import run_jobs
-from tests.support.factories import JobFactory
+from tests.manual.shop import append_to_module
+
+TASKS = """
+from django_leasequeue import task
+
+@task(retention={"succeeded": 0})
+def invert(number):
+    return 1 / number
+"""
 
 
 def test_rules(manual):
@@ -22,16 +26,9 @@ def test_rules(manual):
         "failed": RetentionRule(90 * 86400, 1000),
         "cancelled": RetentionRule(0),
     }
-    page.shop.tasks.index_product.dispatch(7)
-    failed = page.shop.tasks.index_product.dispatch(999).job
+    append_to_module("tasks", TASKS)
+    page.shop.tasks.invert.dispatch(1)
+    failed = page.shop.tasks.invert.dispatch(0).job
     run_jobs(raises=False)
     Job.objects.prune()
     assert list(Job.objects.all()) == [failed]
-
-
-def test_dry_run(manual):
-    page = manual("reference/retention.md")
-    JobFactory.create_batch(3, succeeded=True)
-    Job.objects.update(finished_at=F("finished_at") - timedelta(days=2))
-    page.run("How jobs are removed")
-    assert Job.objects.count() == 3

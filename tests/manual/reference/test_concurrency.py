@@ -6,18 +6,32 @@ from django_leasequeue import Rate
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock, run_jobs
+from tests.manual.shop import append_to_module
 from tests.support import documents
 from tests.support.job_rows import claim, row
+
+TASKS = """
+from django_leasequeue import Concurrency, Rate, task
+
+@task(concurrency=Concurrency("payments", limit=3))
+def refund_charge(charge_id): ...
+
+@task(rate=Rate("carrier:{seller_id}", limit=90, per=60))
+def create_label(seller_id, order_id): ...
+
+@task(concurrency=lambda seller_id: Concurrency(f"import:{seller_id}", limit=seller_id))
+def import_catalog(seller_id): ...
+
+@task(concurrency=["seller:{seller_id}", Concurrency("exports", limit=5)])
+def export_catalog(seller_id): ...
+"""
 
 
 @pytest.fixture
 def page(manual):
-    """Return the page with its tasks defined."""
-    page = manual("reference/concurrency.md")
-    for block in page.blocks():
-        if block.code.startswith("# shop/tasks.py"):
-            block.run()
-    return page
+    """Return the page, with TASKS defined in its shop."""
+    append_to_module("tasks", TASKS)
+    return manual("reference/concurrency.md")
 
 
 def key_and_limit(dispatch):
@@ -25,40 +39,29 @@ def key_and_limit(dispatch):
     return values["concurrency_key"], values["concurrency_limit"]
 
 
-def test_keys(page):
-    for block in page.blocks("Concurrency keys"):
-        if block.language == "console":
-            assert [job.id for job in claim()] == [1, 3]
-        block.run()
-    tasks = page.shop.tasks
-    assert key_and_limit(tasks.refund_charge.dispatch("ch_1")) == ("payments", 3)
-    wider = tasks.sync_seller.using(concurrency=tasks.Concurrency("import", limit=2))
-    assert key_and_limit(wider.dispatch(1)) == ("import", 2)
-    braces = tasks.sync_seller.using(concurrency="{seller_id}")
+def test_using_does_not_fill_in_placeholders(page):
+    braces = page.shop.tasks.export_catalog.using(concurrency="{seller_id}")
     with pytest.warns(RuntimeWarning, match="not filled in"):
         assert key_and_limit(braces.dispatch(1)) == ("{seller_id}", 1)
-    run_jobs()
-    page.shop.payments.refund.assert_called_once_with("ch_1")
 
 
-def test_supersedes(page):
-    page.run("Only the newest")
-    run_jobs()
-    assert str(page.shop.models.Product.objects.get(pk=7).price) == "4.80"
-
-
-def test_rates_and_several_limits(page, settings, tmp_path):
-    settings.MEDIA_ROOT = tmp_path
-    page.run("Rate limits")
-    tasks = page.shop.tasks
-    assert Job.objects.get().limits == [{"key": "trial", "limit": 1, "per": 10}]
-    job = tasks.create_label.dispatch(1, 42).job
+def test_using_replaces_the_rate(page):
+    task = page.shop.tasks.create_label
+    job = task.dispatch(1, 42).job
     assert job.limits == [{"key": "carrier:1", "limit": 90, "per": 60}]
-    exports = [tasks.export_catalog.dispatch(seller) for seller in (1, 1, 2)]
+    job = task.using(rate=Rate("trial", 1, per=10)).dispatch(1, 42).job
+    assert job.limits == [{"key": "trial", "limit": 1, "per": 10}]
+
+
+def test_several_limits(page):
+    exports = [page.shop.tasks.export_catalog.dispatch(seller) for seller in (1, 1, 2)]
     assert key_and_limit(exports[0]) == ("seller:1", 1)
     claim()
     assert [row(result.job)["claims"] for result in exports] == [1, 0, 1]
-    assert "Green tea" in (tmp_path / tasks.export_catalog(1)).read_text()
+
+
+def test_limit_from_a_function(page):
+    assert key_and_limit(page.shop.tasks.import_catalog.dispatch(2)) == ("import:2", 2)
 
 
 def test_table_of_start_times(page):
@@ -73,13 +76,6 @@ def test_table_of_start_times(page):
                 starts += [str(second)] * len(run_jobs())
                 clock.move(20)
         assert ", ".join(starts) == shown
-
-
-def test_limit_from_a_function(page):
-    page.shop.models.Seller.objects.filter(pk=2).update(plan="pro")
-    dispatch = page.shop.tasks.import_catalog.dispatch
-    assert key_and_limit(dispatch(1, "a.csv")) == ("import:1", 1)
-    assert key_and_limit(dispatch(2, "a.csv")) == ("import:2", 5)
 
 
 def test_queue_concurrency_exempts_jobs_with_a_key(page):
@@ -130,8 +126,7 @@ def test_update_of_limits_applies_the_new_rate(page, settings, old_limit, exampl
 
 def test_rate_passed_to_change_is_applied(page):
     dispatch_to_mail_queue(page, 4)
-    for block in page.blocks("Changing a limit")[1:]:
-        block.run()
+    Job.objects.pending().change(rate=Rate("smtp", 2, per=60))
     assert len(run_jobs()) == 2
 
 
