@@ -1,0 +1,37 @@
+"""Run the examples in docs/guide/dispatch.md."""
+
+import io
+
+import pytest
+
+from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
+
+
+@pytest.fixture
+def page(manual):
+    page = manual("guide/dispatch.md")
+    page.run()
+    return page
+
+
+def test_options_decide_when_and_where_jobs_run(page):
+    plain, delayed, dated, urgent, slow, *batch = Job.objects.order_by("pk")
+    assert sorted((job.args, job.priority) for job in batch) == [([7], -10), ([8], -10)]
+    assert [run.job for run in run_jobs(queues="search")] == [urgent, plain, *batch]
+    assert [run.job for run in run_jobs(through=61)] == [slow, delayed]
+    assert dated.run_at.year == 2050
+    page.shop.search.update.assert_called_with("TEA-7", name="Green tea", price=4.5)
+
+
+def test_instances_and_files_are_refused(page):
+    for value in (page.shop.models.Product.objects.get(pk=7), io.BytesIO()):
+        with pytest.raises(TypeError, match="product_id"):
+            page.shop.tasks.index_product.dispatch(value)
+
+
+def test_a_call_makes_no_job(page):
+    count = Job.objects.count()
+    page.shop.tasks.index_product(7)
+    page.shop.search.update.assert_called_once()
+    assert Job.objects.count() == count

@@ -1,0 +1,52 @@
+"""Run the example in docs/guide/retries.md, and check its table of exceptions."""
+
+import pytest
+
+import django_leasequeue
+from django_leasequeue.testing import moving_clock, run_jobs
+from tests.support import documents
+
+
+@pytest.fixture
+def page(manual):
+    page = manual("guide/retries.md")
+    page.blocks()[0].run()
+    return page
+
+
+def run_once(page, order_id=42):
+    page.shop.tasks.create_label.dispatch(order_id)
+    [run] = run_jobs(raises=False)
+    return run.word, run.job.attempts
+
+
+def test_the_attempts_outlast_an_hour(page):
+    create_label = page.shop.shipping.create_label
+    create_label.side_effect = ConnectionError("The carrier is down.")
+    page.run()
+    with moving_clock():
+        assert run_jobs(through=3600)[-1].word == "to be retried"
+        assert run_jobs(through=3600, raises=False)[-1].word == "failed"
+    assert create_label.call_count == 10
+
+
+def test_missing_and_cancelled_orders_are_not_retried(page):
+    assert run_once(page, 999) == ("failed", 1)
+    page.shop.models.Order.objects.update(status="cancelled")
+    assert run_once(page) == ("cancelled", 0)
+
+
+def test_exceptions_that_decide(page):
+    rows = documents.table("raise", page.text)
+    names = {
+        name: getattr(django_leasequeue, name) for name in django_leasequeue.__all__
+    }
+    page.shop.shipping.create_label.side_effect = [
+        eval(row[0].strip("`"), names) for row in rows
+    ]
+    assert [run_once(page) for _ in rows] == [
+        ("to be retried", 1),
+        ("snoozed", 0),
+        ("failed", 1),
+        ("cancelled", 0),
+    ]
