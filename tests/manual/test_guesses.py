@@ -9,23 +9,21 @@ from tests.manual.guesses import assert_no_guess
 
 
 @pytest.mark.parametrize(
-    ("omitted", "task", "args"),
+    ("name", "omitted", "task", "args"),
     [
-        (", retry_failed=True", "bill_orders", []),
-        (" from error", "send_tracking_link", [42]),
+        ("guide/loops.md", ", retry_failed=True", "bill_sellers", []),
+        ("reference/steps.md", " from error", "track_parcel", [42, "ann@example.com"]),
     ],
 )
-def test_example_that_needs_a_guess_fails(manual, omitted, task, args):
-    page = manual("reference/steps.md")
+def test_example_that_needs_a_guess_fails(manual, name, omitted, task, args):
+    page = manual(name)
     page.text = page.text.replace(omitted, "")
-    page.run("Divide a task into steps", "Poll a service", "Carry on past failed items")
+    page.run()
     page.shop.payments.charge.side_effect = OSError
     page.shop.shipping.get_tracking_url.side_effect = LookupError
     getattr(page.shop.tasks, task).dispatch(*args)
     with pytest.raises(AssertionError) as failure, assert_no_guess("normal"):
         run_jobs()
-    quotes = re.findall(
-        r'^\| "(.*?)" \|', manual("reference/troubleshooting.md").text, re.M
-    )
+    quotes = re.findall(r'^\| "(.*?)" \|', manual("reference/steps.md").text, re.M)
     first_warning = failure.value.args[0][0]
     assert any(re.search(quote.replace("…", ".*"), first_warning) for quote in quotes)

@@ -297,3 +297,11 @@ def test_huey_crontab(settings):
     times = get_fire_times(eval(port, dict(NAMES)))
     assert len(times) == 12
     assert {(at.astimezone(UTC).hour, at.weekday()) for at in times} == {(8, 0)}
+
+
+# --- RQ
+
+
+def test_rq_retries():
+    options = get_port_options("retry=Retry(max=3, interval=30)")
+    assert get_port_waits(raising(KeyError), options) == [30] * 3

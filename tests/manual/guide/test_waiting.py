@@ -1,0 +1,52 @@
+"""Run the example of docs/guide/waiting.md."""
+
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+
+from django_leasequeue.testing import run_jobs
+from django_leasequeue.testing.context import InlineContext
+
+pytestmark = pytest.mark.usefixtures("needs_no_guess")
+
+
+@pytest.fixture
+def shop(manual):
+    page = manual("guide/waiting.md")
+    page.run()
+    return page.shop
+
+
+def test_approved_refund_is_paid_once_and_followed_up(shop, mailoutbox):
+    job, _ = shop.tasks.refund_order.dispatch(42)
+    run_jobs()
+    shop.payments.refund.assert_not_called()
+    assert shop.approvals.answer_refund(job.pk, True) == "Thank you."
+    run_jobs(through=timedelta(days=6))
+    assert (shop.payments.refund.call_count, len(mailoutbox)) == (1, 0)
+    run_jobs(through=timedelta(days=8))
+    assert (shop.payments.refund.call_count, len(mailoutbox)) == (1, 1)
+    assert job.wait(0) == "refunded"
+
+
+def test_first_answer_counts_even_before_the_job_starts(shop):
+    job, _ = shop.tasks.refund_order.dispatch(42)
+    shop.approvals.answer_refund(job.pk, False)
+    assert shop.approvals.answer_refund(job.pk, True) == "Someone has already answered."
+    run_jobs()
+    assert job.wait(0) == "declined"
+
+
+def test_late_answer_is_refused(shop):
+    job, _ = shop.tasks.refund_order.dispatch(42)
+    answers = [shop.approvals.answer_refund(job.pk + 1, True)]
+
+    def approve_before_the_job_ends(context, point, **options):
+        if point == "run" and job.steps.filter(ended_at__isnull=False).exists():
+            answers.append(shop.approvals.answer_refund(job.pk, True))
+
+    with mock.patch.object(InlineContext, "inject_fault", approve_before_the_job_ends):
+        run_jobs(through=timedelta(days=4))
+    assert answers == ["It is too late to answer."] * 2
+    assert job.wait(0) == "nobody answered"

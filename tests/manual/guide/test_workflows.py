@@ -1,0 +1,67 @@
+"""Run the example of docs/guide/workflows.md."""
+
+import re
+
+import pytest
+
+from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
+from tests.admin.pages import JOBS
+
+
+@pytest.fixture
+def page(manual):
+    return manual("guide/workflows.md")
+
+
+def fail_first_job(page):
+    page.run("")
+    page.shop.search.update.side_effect = OSError
+    run_jobs(through=60, raises=False)
+    page.shop.search.update.side_effect = None
+
+
+def assert_workflow_completes(mailoutbox):
+    assert [run.job_id for run in run_jobs(through=60)] == [1, 3]
+    assert [mail.body for mail in mailoutbox] == ["Indexed 2 products."]
+
+
+def test_resume_from_the_command_line(page, mailoutbox):
+    fail_first_job(page)
+    page.run("When a job fails")
+    assert_workflow_completes(mailoutbox)
+
+
+def test_resume_in_the_admin(page, mailoutbox, admin_client):
+    fail_first_job(page)
+    for path in ("1/change/", "group/?label=index:1"):
+        assert "Resume workflow" in admin_client.get(JOBS + path).text
+    url = f"{JOBS}group/resume/?label=index:1"
+    html = admin_client.get(url).text
+    admin_client.post(
+        url, dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', html))
+    )
+    assert_workflow_completes(mailoutbox)
+
+
+def test_retry_leaves_the_report_cancelled_until_a_resume(page):
+    fail_first_job(page)
+    Job.objects.get(pk=1).retry()
+    assert [run.job_id for run in run_jobs()] == [1]
+    assert Job.objects.group("index:1").resume().retried == {3}
+
+
+def test_report_can_run_despite_a_failure(page, mailoutbox):
+    page.text = page.text.replace(").spec()", ", even_if_failed=True).spec()")
+    page.text = page.text.replace("sum(", "list(")
+    fail_first_job(page)
+    assert [mail.body for mail in mailoutbox] == ["Indexed [None, 0] products."]
+
+
+def test_report_is_sent_without_sellers(page, mailoutbox):
+    page.blocks("")[0].run()
+    page.shop.models.Order.objects.all().delete()
+    page.shop.models.Seller.objects.all().delete()
+    page.shop.tasks.rebuild_index("index:1")
+    run_jobs()
+    assert [mail.body for mail in mailoutbox] == ["Indexed 0 products."]
