@@ -1,4 +1,4 @@
-"""Tests that the examples in docs/reference/deployment.md are valid and allow time for shutdown."""
+"""Tests that the manual's deployment examples are valid and allow time for shutdown."""
 
 import configparser
 import json
@@ -15,6 +15,7 @@ from tests.support import documents
 from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/reference/deployment.md").read_text()
+GUIDE = (ROOT / "docs/guide/deployment.md").read_text()
 # Time that a worker needs after its shutdown timeout to release unfinished jobs.
 RELEASE_SECONDS = 5
 MISSING_EXTRA_REASON = "Comes with the `deployment` extra"
@@ -29,7 +30,7 @@ def parse_command(argv):
 
 
 def test_systemd_unit_allows_graceful_shutdown():
-    [text] = documents.blocks("ini", PAGE)
+    [text] = documents.blocks("ini", GUIDE)
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.optionxform = str
     unit.read_string(text)
@@ -44,7 +45,7 @@ def test_systemd_unit_allows_graceful_shutdown():
     not shutil.which("systemd-analyze"), reason="Requires systemd-analyze"
 )
 def test_systemd_unit_is_valid(tmp_path):
-    [text] = documents.blocks("ini", PAGE)
+    [text] = documents.blocks("ini", GUIDE)
     file = tmp_path / "jobs.service"
     file.write_text(text.replace("/srv/shop/.venv/bin/python", sys.executable))
     command = ["systemd-analyze", "verify", file]

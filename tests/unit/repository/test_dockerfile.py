@@ -46,7 +46,7 @@ def test_steps_install_the_vendored_wheel_and_start_a_worker(tmp_path):
         command = [sys.executable, *prefix, *arguments]
         subprocess.run(command, cwd=cwd, env=env, check=True)
 
-    page = (ROOT / "docs/guide/is_it_for_you.md").read_text()
+    page = (ROOT / "docs/guide/installation.md").read_text()
     [build] = re.findall(r"\$ (python -m pip wheel .*) ~/django_leasequeue", page)
     run(*build.split(), "--no-build-isolation", ROOT, cwd=project)
     (project / "requirements.txt").write_text(documents.blocks("text", page)[0])

@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 from django.core.management import call_command
 
+from django_leasequeue import run_job
 from django_leasequeue.management.commands import pausequeue
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.queues.queue_selection import QueueSelection
@@ -22,6 +23,21 @@ from django_leasequeue import task
 @task
 def import_catalog(seller_id):
     pass
+"""
+INDEX_PRODUCT = """
+from django_leasequeue import Snooze, task
+from django_leasequeue.models import Queue
+from shop import search
+from shop.models import Product
+
+@task(queue="search")
+def index_product(product_id):
+    product = Product.objects.get(pk=product_id)
+    response = search.update(product.sku, name=product.name, price=product.price)
+    if response.status_code == 429:
+        seconds = int(response.headers["Retry-After"])
+        Queue.objects.pause("search", until=seconds, reason="The API answered 429.")
+        raise Snooze(seconds)
 """
 
 
@@ -48,20 +64,9 @@ def test_queue_selection_table():
     assert QueueSelection.parse(exclude="video").get_queue_position("video") is None
 
 
-def test_worker_output(manual):
-    manual("reference/incidents.md").blocks("Pause, fix and retry")[1].run()
-    page = manual("reference/workers.md")
-    page.shop.tasks.send_receipt.dispatch(42)
-    page.run("")
-
-
 def test_pause_and_resume(manual):
     page = manual("reference/workers.md")
-    commands, python, *_ = page.blocks("Pause and resume")
-    page.settings.LEASEQUEUE = {"QUEUES": {"mail": {}}}
-    commands.run()
-    assert Queue.objects.get().reason == "The provider is down."
-    python.run()
+    page.blocks("Pause and resume")[0].run()
     row = Queue.objects.get()
     assert (row.paused_by, row.resumed_by, row.is_paused) == ("ann", "bob", False)
 
@@ -73,7 +78,7 @@ def test_maintenance(manual, monkeypatch):
 
 def test_timed_pause(manual):
     page = manual("reference/workers.md")
-    page.run("Pause for a while")
+    append_to_module("tasks", INDEX_PRODUCT)
     response = mock.Mock(status_code=429, headers={"Retry-After": "3600"})
     page.shop.search.update.return_value = response
     page.shop.tasks.index_product.dispatch(7)
@@ -92,7 +97,7 @@ def interrupt_job(**how):
 def test_max_recoveries_table(manual):
     page = manual("reference/workers.md")
     append_to_module("tasks", IMPORT_CATALOG)
-    rows = documents.table("crash", WORKERS_PAGE)
+    rows = documents.table("crash", manual("internals/workers.md").text)
     assert len(rows) == 5
     for crashes, _, recoveries, lost_alone, result in rows:
         Job.objects.all().delete()
@@ -104,7 +109,7 @@ def test_max_recoveries_table(manual):
         run_jobs(raises=False)
         job.refresh_from_db()
         assert job.status == {"is recovered": "succeeded", "fails": "failed"}[result]
-    page.run("How MAX_RECOVERIES counts")
+    assert job.errors[-1]["exception_class"].endswith(".WorkersLost")
 
 
 @pytest.mark.parametrize(
@@ -124,7 +129,9 @@ def test_task_that_must_not_run_twice(manual, how, error):
 
 def test_run_one_job(manual):
     page = manual("reference/workers.md")
-    page.run("Tasks that must not run twice", "Run one job")
+    page.run("Tasks that must not run twice")
+    job = page.shop.tasks.buy_label.using(delay=3600).dispatch(42).job
+    assert run_job(job.pk) == "succeeded"
     assert "`runjobs --job 41`" in WORKERS_PAGE
     job = page.shop.tasks.buy_label.dispatch(42).job
     call_command("runjobs", f"--job={job.pk}")

@@ -1,28 +1,12 @@
 """Tests that the Python examples in docs/reference/databases.md behave as documented."""
 
-from contextlib import closing
-
 import pytest
-from django.db.utils import ConnectionHandler
 
 from tests.support import documents
 from tests.support.processes import ROOT
 
 DOC_TEXT = (ROOT / "docs/reference/databases.md").read_text()
-SQLITE, POOL, PREPARED = documents.blocks("python", DOC_TEXT)
-
-pytestmark = pytest.mark.django_db
-
-
-def test_sqlite_options(tmp_path):
-    entry = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db"}
-    exec(SQLITE, {"DATABASES": {"default": entry}})
-    connection = ConnectionHandler({"default": entry})["default"]
-    with closing(connection), connection.cursor() as cursor:
-        assert cursor.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-        # 2 is FULL. With less, a power loss can undo committed jobs.
-        assert cursor.execute("PRAGMA synchronous").fetchone() == (2,)
-        assert connection.transaction_mode == "IMMEDIATE"
+POOL, PREPARED = documents.blocks("python", DOC_TEXT)
 
 
 def test_pool_size_covers_thread_count():

@@ -17,9 +17,6 @@ from tests.support.processes import ROOT
     )
     if "class JobsRouter" in block
 ]
-ON_COMMIT = documents.blocks(
-    "python", (ROOT / "docs/reference/transactions.md").read_text()
-)[1]
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -70,17 +67,16 @@ def test_transaction_of_a_test_case_does_not_count(jobs_router):
 
 
 def test_dispatch_on_commit(jobs_router):
-    namespace = {
-        "User": User,
-        "transaction": transaction,
-        "send_welcome": tasks.record_effect,
-    }
-    exec(ON_COMMIT, namespace)
+    @transaction.atomic
+    def sign_up(name):
+        user = User.objects.create_user(name)
+        transaction.on_commit(lambda: tasks.record_effect.dispatch(user.pk))
+
     with pytest.raises(ZeroDivisionError), transaction.atomic():
-        namespace["sign_up_then_dispatch"]("ann")
+        sign_up("ann")
         raise ZeroDivisionError
     assert not Job.objects.exists()
-    namespace["sign_up_then_dispatch"]("ben")
+    sign_up("ben")
     [job] = Job.objects.all()
     assert job.args == [User.objects.get().pk] and job._state.db == "other"
 
