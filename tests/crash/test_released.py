@@ -2,8 +2,6 @@
 
 import json
 import os
-import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,7 +18,7 @@ from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.task_history import WEEK, read_task_history
 from django_leasequeue.states import Status
 from tests.released.history import export
-from tests.released.releases import RELEASES
+from tests.released.releases import COMMITS, releases_since
 from tests.support.databases.catalog import read_catalog
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory
@@ -29,8 +27,6 @@ from tests.support.job_rows import row
 from tests.support.processes import ROOT
 from tests.support.run_counts import report_runs
 
-OLD_RELEASE_ARCHIVE = ROOT / "tests/released/0.1.0.zip"
-LATEST_RELEASE = RELEASES[-1].commit[:8]
 # Each script runs all its steps in one process, because starting a process takes most of the time.
 POPULATE_SCRIPT = """
 call_command("migrate", verbosity=0)
@@ -74,18 +70,13 @@ def database(tmp_path):
 
 @pytest.fixture(scope="module")
 def unpacked(request, tmp_path_factory):
-    """Return a directory with the unpacked old release.
+    """Return a directory with the package of an old release, taken from git.
 
-    Importing from the archive would make every process compile the package again. The
-    release is 0.1.0, unless the test names another one as an indirect parameter: an archive
-    in tests/released, or a commit.
+    The release is 0.1.0, unless the test names another one as an indirect parameter.
     """
     directory = tmp_path_factory.mktemp("released")
-    release = getattr(request, "param", OLD_RELEASE_ARCHIVE.stem)
-    if re.fullmatch("[0-9a-f]+", release):
-        export(release, ["django_leasequeue"], directory)
-    else:
-        shutil.unpack_archive(OLD_RELEASE_ARCHIVE.with_stem(release), directory)
+    name = getattr(request, "param", "0.1.0")
+    export(COMMITS[name], ["django_leasequeue"], directory)
     return directory
 
 
@@ -158,15 +149,7 @@ def run(start):
     return run
 
 
-@pytest.mark.parametrize(
-    "unpacked",
-    [
-        LATEST_RELEASE,
-        pytest.param("0.2.0.dev0-eeaa279", marks=pytest.mark.slow),
-        pytest.param("0.1.0", marks=pytest.mark.slow),
-    ],
-    indirect=True,
-)
+@pytest.mark.parametrize("unpacked", releases_since("0.1.0"), indirect=True)
 def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     start, announcement, monkeypatch, tmp_path
 ):
@@ -203,7 +186,7 @@ def test_old_rows_survive_upgrade_and_old_workers_keep_working(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
+@pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True)
 def test_release_without_debounce_reruns_at_once(run, tmp_path):
     run(
         "new",
@@ -230,7 +213,7 @@ def test_release_without_debounce_reruns_at_once(run, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-@pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
+@pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True)
 class TestSquashedMigration:
     """On a new database, 0.2.0 applied one squashed migration instead of 0001 to 0042."""
 
@@ -474,10 +457,11 @@ class TestRunCounts:
 
 
 def test_old_supervisor_renews_and_releases_jobs_of_new_child(
-    worker_process, announcement, tmp_path
+    worker_process, announcement, unpacked, tmp_path
 ):
     """The package is upgraded while the supervisor runs, so its next child uses the new version."""
-    installed = shutil.copy(OLD_RELEASE_ARCHIVE, tmp_path)
+    installed = tmp_path / "site"
+    installed.symlink_to(unpacked)
     process = worker_process(
         *["--threads=2", "--shutdown-timeout=600"],
         # The lease is renewed after five seconds. A shorter one could expire while a
@@ -485,7 +469,7 @@ def test_old_supervisor_renews_and_releases_jobs_of_new_child(
         settings={"LEASE": 15, "SAFETY_BUFFER": 1},
         env={
             "DJANGO_SETTINGS_MODULE": "tests.released.settings",
-            "PYTHONPATH": os.pathsep.join([installed, str(ROOT)]),
+            "PYTHONPATH": os.pathsep.join([str(installed), str(ROOT)]),
             # Without this, `python -m` would import the new version from the current directory.
             "PYTHONSAFEPATH": "1",
         },
@@ -493,8 +477,8 @@ def test_old_supervisor_renews_and_releases_jobs_of_new_child(
     process.wait_for("The worker starts")
     old_child = eventually(lambda: get_old_version_child(process))
     os.kill(old_child, signal.SIGSTOP)
-    # Once the archive is deleted, Python imports the new version.
-    os.unlink(installed)
+    # Once the link is deleted, Python imports the new version.
+    installed.unlink()
     os.kill(old_child, signal.SIGKILL)
 
     name = "tests.released.tasks.announce_then_wait"
@@ -514,7 +498,7 @@ def test_old_supervisor_renews_and_releases_jobs_of_new_child(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True)
+@pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True)
 @pytest.mark.parametrize("supervisor", ["old", "new"])
 def test_idle_child_of_another_version_resumes_and_the_drain_ends(
     worker_process, announcement, unpacked, tmp_path, supervisor
@@ -624,9 +608,7 @@ def test_old_worker_beside_a_timed_worker(
 
 
 @pytest.mark.parametrize(
-    "unpacked",
-    [LATEST_RELEASE, pytest.param("0.2.0.dev0-eeaa279", marks=pytest.mark.slow)],
-    indirect=True,
+    "unpacked", releases_since("0.2.0.dev0-eeaa279"), indirect=True
 )
 class TestLongWork:
     @pytest.fixture

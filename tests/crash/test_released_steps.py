@@ -12,7 +12,7 @@ from tests.support.processes import ROOT
 pytestmark = [
     pytest.mark.django_db(transaction=True),
     # This stays at 0.2.0, whose guesses are frozen.
-    pytest.mark.parametrize("unpacked", ["b39aa7c8"], indirect=True),
+    pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True),
 ]
 MODULE = "tests.released.caught_errors"
 # Each task, a fault under which it depends on a guess, and the calls that 0.2.0 then makes.

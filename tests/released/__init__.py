@@ -1,7 +1,10 @@
-"""Snapshots of each release's public API, with one JSON file per release.
+"""What each release has promised. releases.py lists the releases and their commits.
 
-    python -m tests.released > tests/released/0.1.0.json    # snapshot the current code
+Their packages and examples come from git. Only a snapshot of each one's public API is
+stored here:
 
-test_released.py checks every later version against these files. Never change or remove
-an entry of a published release.
+    python -m tests.released > tests/released/VERSION.json    # snapshot the current code
+
+tests/unit/repository/test_released.py checks every later version against these files.
+Never change or remove an entry of a published release.
 """

@@ -1,10 +1,16 @@
-"""The releases whose examples test_examples.py runs, and how their tests are adapted.
+"""The releases that today's package must stay compatible with, and how their tests are adapted.
+
+An entry in RELEASES is all that the tests need: they take the release's package and
+examples from its commit.
 
 Only private names, wording and warnings may be bridged here. Never edit an example's code:
 if it fails, restore the behaviour in the package.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
+
+import pytest
 
 # Replacements in the tests of every release.
 HARNESS_EDITS = {
@@ -54,13 +60,15 @@ RENAMES = {
 
 
 class Release(NamedTuple):
+    #: The version, which also names the release's snapshot in this folder.
+    name: str
     commit: str
     #: Maps each settings module to the tests that run examples with it.
     tests: dict[str, list[str]]
     #: Tests that run no example, but require a page to list all that the package has today.
-    deselected: list[str]
+    deselected: Sequence[str] = ()
     #: Expectations that were no promise, as (file, old text, new text).
-    exceptions: list[tuple[str, str, str]]
+    exceptions: Sequence[tuple[str, str, str]] = ()
 
 
 COMMON_TESTS = [
@@ -88,6 +96,7 @@ EARLY_EXCEPTIONS = [
 # The latest release comes last.
 RELEASES = [
     Release(
+        "0.1.0",
         "5a8064c914bd48f5bc3dc762cd3d4dfcaf377a8d",
         tests={
             "tests.settings": [
@@ -122,6 +131,7 @@ RELEASES = [
         ],
     ),
     Release(
+        "0.2.0.dev0",
         "1e6ecdbf9f1341cc355040b6741e2d94531652d6",
         tests={
             "tests.settings": [
@@ -148,6 +158,7 @@ RELEASES = [
         ],
     ),
     Release(
+        "0.2.0.dev0-eeaa279",
         "eeaa279204fb1d66058e00760b4ac01adec6e2a3",
         tests={
             "tests.settings": [
@@ -199,6 +210,7 @@ RELEASES = [
         ],
     ),
     Release(
+        "0.2.0",
         "b39aa7c8b2987ddde9516003b2964e2e1a0ab5df",
         tests={
             "tests.settings": [
@@ -241,3 +253,14 @@ RELEASES = [
         ],
     ),
 ]
+COMMITS = {release.name: release.commit for release in RELEASES}
+
+
+def releases_since(first):
+    """Return the names of this release and all later ones, as parameters of a test.
+
+    All but the latest are slow, so that a new release doesn't lengthen the default run.
+    """
+    names = list(COMMITS)
+    *older, latest = names[names.index(first) :]
+    return [*(pytest.param(name, marks=pytest.mark.slow) for name in older), latest]

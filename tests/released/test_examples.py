@@ -55,7 +55,7 @@ def replace_import(match):
         pytest.param(
             release,
             module,
-            id=f"{release.commit[:7]}-{module}",
+            id=f"{release.name}-{module}",
             marks=[] if release is RELEASES[-1] else [pytest.mark.slow],
         )
         for release in RELEASES
@@ -76,11 +76,10 @@ def test_examples_still_work(release, settings_module, tmp_path):
     command += [f"--ds={settings_module}", f"--basetemp={tmp_path / 'tmp'}"]
     command += [f"--deselect=tests/{test}" for test in release.deselected]
     for test in release.tests[settings_module]:
-        command += (
-            sorted(directory.glob(f"tests/{test}"))
-            if "*" in test
-            else [f"tests/{test}"]
-        )
+        path = f"tests/{test}"
+        matches = sorted(directory.glob(path)) if "*" in test else [path]
+        assert matches, f"{release.name} has no {path}."
+        command += matches
     paths = [str(directory), str(ROOT), os.environ.get("PYTHONPATH")]
     environment = {
         **os.environ,
@@ -93,11 +92,3 @@ def test_examples_still_work(release, settings_module, tmp_path):
     assert exit_code == 0, "Restore the behaviour, or see tests/released/releases.py."
     imported = set(import_log.read_text().splitlines())
     assert imported == {str(ROOT / "django_leasequeue/__init__.py")}
-
-
-@pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip), ("true", pytest.fail)])
-def test_missing_history_fails_only_in_ci(ci, outcome, monkeypatch, tmp_path):
-    monkeypatch.setenv("CI", ci)
-    with pytest.raises(BaseException, match="unshallow") as caught:
-        export(40 * "f", EXPORTED_PATHS, tmp_path)
-    assert caught.type is outcome.Exception

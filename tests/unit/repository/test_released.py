@@ -3,16 +3,18 @@
 import json
 import pickle
 import pkgutil
+import tomllib
 
 import django
 import pytest
 
 from django_leasequeue import Snooze
 from django_leasequeue.jobs.why.causes import CauseKind
+from tests.released.releases import COMMITS
 from tests.released.snapshot import NEED_DJANGO_TASKS, taken
 from tests.support.processes import ROOT
 
-RELEASES = sorted((ROOT / "tests/released").glob("*.json"))
+SNAPSHOTS = sorted((ROOT / "tests/released").glob("*.json"))
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +111,16 @@ def signature_incompatibilities(promised, current):
             yield f"has another order: {kept}"
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+def test_each_release_has_one_snapshot_and_one_entry():
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    # A release's own commit can't contain its hash, so its entry comes one commit later.
+    current = set() if ".dev" in version else {version}
+    assert {path.stem for path in SNAPSHOTS} == COMMITS.keys() | current, (
+        "Each release needs NAME.json and an entry in releases.py, in tests/released."
+    )
+
+
+@pytest.mark.parametrize("release", SNAPSHOTS, ids=lambda path: path.stem)
 def test_released_api_is_still_available(release, current_api):
     promised = json.loads(release.read_text())
     # These modules' signatures follow Django's, and releases are recorded with Django 6.1.
