@@ -754,18 +754,10 @@ def test_e304_celery_url_without_the_bridge(settings, monkeypatch):
 
 # --- The documented list of check ids
 
-DOCUMENTED_CHECK_RE = re.compile(
-    r"^\| `leasequeue\.([EW]\d{3})`(?: †)? \| (.+) \| (.+) \|$", re.M
-)
-
 
 def documented_check_ids():
-    return [
-        match[0]
-        for match in DOCUMENTED_CHECK_RE.findall(
-            (ROOT / "docs/reference/checks.md").read_text()
-        )
-    ]
+    text = (ROOT / "docs/reference/checks.md").read_text()
+    return re.findall(r"^- `leasequeue\.([EW]\d{3})`†?: .", text, re.M)
 
 
 def test_docs_list_exactly_the_ids_of_the_code():

@@ -1,31 +1,32 @@
 """Tests that the reference pages in docs/ list exactly what the code provides."""
 
-import argparse
 import importlib
 import inspect
 import pkgutil
 import re
+import shutil
+import subprocess
+import sys
 from dataclasses import MISSING, fields
 
 import pytest
-from django.core.management import load_command_class
 from django.dispatch import Signal
 
+import django_leasequeue
 import django_leasequeue.management.commands as commands
-from django_leasequeue import backoff, conf, signals
+from django_leasequeue import backoff, conf, exceptions, signals
 from django_leasequeue.clock import INHERIT
 from django_leasequeue.conf.settings import PER_QUEUE_KEYS, SETTINGS, parse_retention
-from django_leasequeue.management.actions.job_actions import MAX_JOBS_PER_ACTION
+from django_leasequeue.management.commands.jobs import SUBCOMMANDS
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
+from docs import generate
 from tests.released import snapshot
 from tests.support import documents
 from tests.support.processes import ROOT
 
-DJANGO_OPTIONS = {"help", "version", "verbosity", "settings", "pythonpath", "traceback"}
-DJANGO_OPTIONS |= {"no_color", "force_color", "skip_checks"}
 # JobContext attributes that are internal to the worker, and therefore undocumented.
 WORKER_ONLY_ATTRIBUTES = {
     "on_interrupt",
@@ -54,7 +55,15 @@ WORKER_ONLY_ATTRIBUTES = {
     "step_store",
     "database",
 }
-API_ROW = re.compile(r"\| `([\w.]+)(\(.*?\))?` \| (.+) \| \[.+\]\([\w./]+\.md.*\) \|")
+# The context's members have their own test, and Django calls those of the other classes.
+CLASSES_WITHOUT_LISTED_MEMBERS = {
+    "JobContext",
+    "JobAdmin",
+    "QueueAdmin",
+    "ScheduleAdmin",
+    "WorkerAdmin",
+    "LeaseQueueBackend",
+}
 COMMAND_NAMES = [module.name for module in pkgutil.iter_modules(commands.__path__)]
 
 
@@ -141,6 +150,7 @@ def test_job_fields_are_documented():
 
 def test_context_attributes_are_documented():
     expected = {name for name in vars(JobContext) if not name.startswith("_")}
+    expected -= {name for owner, name in listed_names() if owner is JobContext}
     expected |= {"task"}  # An instance attribute.
     rows = documents.table(
         "attribute | what it is", section(page("options"), "Of the context")
@@ -155,151 +165,63 @@ def test_signals_are_documented():
     assert set(first_column_names(documents.table("signal", page("hooks")))) == expected
 
 
-def own_options(parser):
-    """Map a parser's option strings to their actions, omitting Django's standard options."""
-    return {
-        option: action
-        for action in parser._actions
-        for option in action.option_strings
-        if action.dest not in DJANGO_OPTIONS
-    }
+def run_generator(root, *arguments):
+    command = [sys.executable, "-m", "docs.generate", *arguments]
+    return subprocess.run(command, cwd=root, capture_output=True, text=True)
+
+
+def test_generated_pages_are_current():
+    process = run_generator(ROOT, "--check")
+    assert process.returncode == 0, process.stderr
+
+
+def test_outdated_page_is_reported_and_rewritten(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    docs = shutil.copytree(ROOT / "docs", tmp_path / "docs")
+    outdated = docs / "reference/api.md"
+    outdated.write_text("Outdated")
+    process = run_generator(tmp_path, "--check")
+    assert process.returncode == 1
+    assert "api.md is outdated. Run `python -m docs.generate`." in process.stderr
+    assert outdated.read_text() == "Outdated"
+    assert run_generator(tmp_path).returncode == 0
+    assert "- `Snooze(delay)`: " in outdated.read_text()
 
 
 def test_every_command_has_a_section():
-    titles = re.findall(r"^## (.+)$", page("commands"), re.M)
-    assert sorted(", ".join(titles).split(", ")) == sorted(
-        [*COMMAND_NAMES, "importcelerybeat", "Durations and times"]
-    )
+    template = (ROOT / "docs/templates/commands.md.in").read_text()
+    described = re.findall(r"^#+ (.+)\n\n\{\{ command \1 \}\}$", template, re.M)
+    subcommands = [f"jobs {name}" for name in SUBCOMMANDS]
+    # `shell` has only Django's options.
+    assert {*described, "shell"} == {*COMMAND_NAMES, *subcommands, "importcelerybeat"}
 
 
-@pytest.mark.parametrize(
-    "name", sorted({*COMMAND_NAMES} - {"jobs", "resumequeue", "shell"})
-)
-def test_command_options_are_documented(name):
-    command = load_command_class("django_leasequeue", name)
-    actions = own_options(command.create_parser("manage.py", name))
-    text = section(page("commands"), name)
-    introduction = page("commands").partition("\n## ")[0]
-    assert "Every command takes `--database ALIAS`." in introduction
-    del actions["--database"]
-    assert [row[0] for row in documents.table("exit code", introduction)] == [*"012"]
-    assert f"$ python manage.py {name}" in text
-    items = documents.table("option", text)
-    rows = [
-        (one, description)
-        for flags, description in items
-        for one in strip_backticks(flags).split(", ")
-    ]
-    assert sorted(option.split()[0] for option, _ in rows) == sorted(actions)
-    for option, description in rows:
-        flag, *value = option.split()
-        action = actions[flag]
-        assert bool(value) is (action.nargs != 0), option
-        if "`*`, the default" in description:
-            assert action.default == "*"
-        elif "(settings.md)" in description:
-            assert action.dest.upper() in SETTINGS
+@pytest.mark.parametrize("name", SUBCOMMANDS)
+def test_subcommand_has_the_arguments_that_the_page_lists_once(name):
+    arguments = {action.dest for action in generate.get_parser(f"jobs {name}")._actions}
+    changes = page("commands").partition("### Changes to jobs")[2]
+    changes_jobs = f"#### jobs {name}\n" in changes
+    assert {"json", "database"} <= arguments
+    assert ("yes" in arguments) == ("ids" in arguments) == changes_jobs
+    has_filters = generate.list_filters().keys() <= arguments
+    assert has_filters == (changes_jobs or name == "list")
 
 
-def test_resumequeue_has_pausequeue_options_except_those_about_the_pause():
-    both = [
-        load_command_class("django_leasequeue", f"{word}queue") for word in QUEUE_VERBS
-    ]
-    pause, resume = (own_options(one.create_parser("m", "x")) for one in both)
-    assert pause.keys() - resume.keys() == {
-        "--reason",
-        "--until",
-        "--wait",
-        "--timeout",
+def api_items():
+    """Yield (owner, name, description) for each list item of docs/reference/api.md."""
+    text = page("api").replace(".filter(...)", "")
+    for item in re.finditer(r"^- `([\w.]+).*?`(.*)", text, re.M):
+        module = generate.get_module(text[: item.start()])
+        yield *generate.resolve_owner(f"{module}.{item[1]}"), item[2]
+
+
+def listed_names():
+    """Return (owner, name) for the items of api.md, with their aliases and async versions."""
+    return {
+        (owner, each)
+        for owner, name, description in api_items()
+        for each in [name, *re.findall(r"(?:Async|Alias): `(\w+)", description)]
     }
-    assert resume.keys() < pause.keys()
-
-
-QUEUE_VERBS = ["pause", "resume"]
-
-
-def test_jobs_subcommands_are_documented():
-    command = load_command_class("django_leasequeue", "jobs")
-    parser = command.create_parser("manage.py", "jobs")
-    [verbs] = [
-        action
-        for action in parser._actions
-        if isinstance(action, argparse._SubParsersAction)
-    ]
-    text = section(page("commands"), "jobs")
-    assert "Every subcommand takes `--json` and `--database`." in text
-    assert f"{MAX_JOBS_PER_ACTION:,} jobs. If more match" in text
-    changes = text.partition("### Changes to jobs")[2]
-    sections = dict(re.findall(r"^#### jobs (\S+)\n(.*?)(?=^#)", text, re.M | re.S))
-    assert sections.keys() == verbs.choices.keys()
-    for verb, body in sections.items():
-        subparser = verbs.choices[verb]
-        assert f"(#jobs-{verb})" in text
-        assert f"$ python manage.py jobs {verb}" in body
-        rows = documents.table("option", body)
-        for row in rows:
-            if row[0] == "`--limit`" and (limit := subparser.get_default("limit")):
-                assert f"by default {limit}." in row[-1], verb
-        listed = {"--json", "--database"}
-        if body in changes:
-            listed.add("--yes")
-        if body in changes or verb == "list":
-            rows += documents.table("filter", text)
-        listed.update(*(strip_backticks(row[0]).split(", ") for row in rows))
-        assert listed == set(own_options(subparser)), verb
-
-
-def test_every_example_command_shows_its_output():
-    assert re.findall(r"^\$ .*\n(?=\$|```)", page("commands"), re.M) == []
-
-
-def directives():
-    """Return the autodoc directives of the site as (kind, dotted name, options) tuples."""
-    return re.findall(
-        r"^\.\. auto(\w+):: ([\w.]+)(?:\(\))?\n((?:   :.*\n)*)",
-        page("docstrings"),
-        re.M,
-    )
-
-
-def api_rows():
-    """Yield (owner, name, parameters, description) for each row of docs/reference/api.md."""
-    for text in page("api").split("\n## ")[1:]:
-        module = text.partition("\n")[0].replace("Other modules", "django_leasequeue")
-        for row in re.findall(r"^\| `.*", text, re.M):
-            match = API_ROW.fullmatch(row.replace(".filter(...)", ""))
-            assert match, f"Expected a name, a description and a link: {row}"
-            path, parameters, description = match.groups()
-            # Some methods exist only on a queryset, and not on its manager.
-            if ".filter(...)" not in row:
-                pkgutil.resolve_name(f"{module}.{path}")
-            parent, _, name = f"{module}.{path}".rpartition(".")
-            owner = pkgutil.resolve_name(parent)
-            if parent.endswith(".objects"):
-                owner = type(owner.all())
-            yield owner, name, parameters, description
-
-
-def published_names():
-    """Yield (owner, name) for the classes, functions and members that the site documents."""
-    for kind, path, options in directives():
-        members, excluded = (
-            "".join(re.findall(rf" :{option}: (.+)", options)).replace(",", "").split()
-            for option in ("members", "exclude-members")
-        )
-        if kind == "module":
-            module = importlib.import_module(path)
-            names = members or exported_names(module)
-        else:
-            parent, _, name = path.rpartition(".")
-            module = importlib.import_module(parent or "django_leasequeue.models")
-            names = [name]
-            yield from ((getattr(module, name), member) for member in members)
-        for name in set(names) - set(excluded):
-            yield module, name
-            if inspect.isclass(cls := getattr(module, name)):
-                for member in documented_members(cls) - set(excluded):
-                    yield cls, member
 
 
 def exported_names(module):
@@ -311,43 +233,52 @@ def exported_names(module):
 
 
 def documented_members(cls):
+    """Return the methods and properties with a docstring that the class introduces."""
     return {
         name
         for name, value in vars(cls).items()
         if inspect.isfunction(value) or isinstance(value, property)
-        if value.__doc__ and name[0] != "_"
+        if value.__doc__ and name[0] != "_" and not hasattr(cls.__base__, name)
     }
 
 
 def test_api_page_lists_every_public_name():
-    listed = set()
-    for owner, name, _, description in api_rows():
-        aliases = re.findall(r"(?:Async|Alias): `(\w+)", description)
-        assert all(hasattr(owner, alias) for alias in aliases), name
-        listed |= {(owner, each) for each in [name, *aliases]}
-        # A class's row may describe its members.
-        if inspect.isclass(cls := getattr(owner, name)):
-            members = ["as_dict", *re.findall(r"`(\w+)", description)]
-            listed |= {(cls, member) for member in members}
-    # The context's attributes are listed in docs/reference/options.md.
-    listed |= {
-        (JobContext, name)
-        for name, value in vars(JobContext).items()
-        if isinstance(value, property) or name in WORKER_ONLY_ATTRIBUTES
-    }
-    public = set(published_names()) | {
-        (signals, name)
-        for name, value in vars(signals).items()
-        if isinstance(value, Signal)
-    }
-    assert sorted(f"{owner.__name__}.{name}" for owner, name in public - listed) == []
+    public = set()
+    for path in re.findall(r"^## (django_leasequeue.*)", page("api"), re.M):
+        # This module also exports the models that only the package uses.
+        if path != "django_leasequeue.models":
+            module = importlib.import_module(path)
+            names = snapshot.MODULES[path] or exported_names(module)
+            public |= {(module, name) for name in names}
+    # The package exports some exceptions too, and the page lists them only there.
+    public -= {(exceptions, name) for name in django_leasequeue.__all__}
+    for owner, name, description in api_items():
+        cls = getattr(owner, name)
+        if inspect.isclass(cls) and name not in CLASSES_WITHOUT_LISTED_MEMBERS:
+            described = {"as_dict", *re.findall(r"`(\w+)", description)}
+            public |= {(cls, member) for member in documented_members(cls) - described}
+    missing = [f"{owner.__name__}.{name}" for owner, name in public - listed_names()]
+    assert sorted(missing) == [], "Add these to docs/templates/api.md.in."
+
+
+def test_names_that_the_api_template_spells_out_exist():
+    assert [name for owner, name in listed_names() if not hasattr(owner, name)] == []
+    for owner, name, description in api_items():
+        value = getattr(owner, name)
+        attributes = re.findall(
+            r"`(\w+)", description.partition("Attributes include")[2]
+        )
+        known = {*dir(value), *getattr(value, "__dataclass_fields__", ())}
+        assert set(attributes) <= known, name
+        if isinstance(value, int):
+            assert f" {value:,}." in description
 
 
 def test_release_snapshot_records_every_public_name():
     public = {
         (owner.__name__, name)
-        for owner, name in published_names()
-        if inspect.ismodule(owner)
+        for owner, name in listed_names()
+        if inspect.ismodule(owner) and not inspect.ismodule(getattr(owner, name))
     }
     for path in (ROOT / "docs").rglob("*.md"):
         imports = r"from (django_leasequeue\S*) import (\([^)]+|[\w, ]+)"
@@ -361,29 +292,3 @@ def test_release_snapshot_records_every_public_name():
         and module not in snapshot.NEED_DJANGO_TASKS
     }
     assert missing - recorded.keys() == set(), "Add these to snapshot.MODULES."
-
-
-def test_api_page_shows_the_real_signatures():
-    for owner, name, shown, _ in api_rows():
-        value = getattr(owner, name)
-        if shown is None:
-            assert not inspect.isfunction(value), name
-            continue
-        parameters = [
-            parameter.replace(annotation=parameter.empty)
-            for parameter in inspect.signature(value).parameters.values()
-            if parameter.name != "self"
-        ]
-        if shown.endswith(", ...)"):
-            # The ellipsis stands for the options of a dispatch.
-            assert {each.name for each in parameters} == set(JobSpec._fields), name
-            shown, parameters = shown.replace(", ...", ""), parameters[:3]
-        assert shown == str(inspect.Signature(parameters)).replace("'", '"'), name
-
-
-def test_guarantees_name_tests_that_exist():
-    links = re.findall(r"\[`(\w+)`\]\(\.\./\.\./([\w/.]+)\)", page("guarantees"))
-    assert len(links) > 30
-    for name, file in links:
-        text = (ROOT / file).read_text()
-        assert re.search(rf"^(async )?def {name}\(", text, re.M), (name, file)

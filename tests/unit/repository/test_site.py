@@ -1,6 +1,5 @@
-"""Tests for the documentation build: which mistakes fail it and which methods it shows."""
+"""Tests for the documentation build: which mistakes fail it and which assets it loads."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -17,15 +16,6 @@ BROKEN_LINKS = {
     "[a heading](other.md#nothing)": "nothing",
 }
 
-METHODS = """\
-# In no table of contents
-
-```{eval-rst}
-.. autoclass:: django_leasequeue.managers.JobQuerySet()
-   :members:
-```
-"""
-
 
 def test_broken_links_fail_the_build(tmp_path):
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
@@ -34,11 +24,10 @@ def test_broken_links_fail_the_build(tmp_path):
     shutil.copy(ROOT / "docs/conf.py", folder)
     shutil.copytree(ROOT / "docs/static", folder / "static")
     (folder / "index.md").write_text("# Index\n\n" + "\n\n".join(BROKEN_LINKS))
-    (folder / "other.md").write_text(METHODS)
+    (folder / "other.md").write_text("# In no table of contents\n")
     process = subprocess.run(
         [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "docs", "site"],
         cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
     )
@@ -51,9 +40,3 @@ def test_broken_links_fail_the_build(tmp_path):
     assert "_static/site.css" in "".join(loaded)
     # All assets are local.
     assert [url for url in loaded if "//" in url] == []
-    documented_methods = re.findall(
-        r"JobQuerySet\.(\w+)\"", (tmp_path / "site/other.html").read_text()
-    )
-    assert {"prune", "claim", "start_after_groups"} & set(documented_methods) == {
-        "prune"
-    }

@@ -1,12 +1,6 @@
-"""Run the examples that introduce docs/reference/options.md, fields.md and checks.md."""
+"""Run the examples that introduce docs/reference/fields.md and checks.md."""
 
-from django_leasequeue.testing import run_jobs
 from tests.manual.shop import append_to_module
-
-
-def test_options(manual):
-    manual("reference/options.md").run()
-    assert run_jobs()[0].job.result == "label_2001"
 
 
 def test_fields(manual):
@@ -19,4 +13,4 @@ def test_fields(manual):
 def test_checks(manual):
     page = manual("reference/checks.md")
     page.run()
-    assert page.exit_codes == [0, 1]
+    assert page.exit_codes == [0]
