@@ -1,4 +1,1 @@
-"""Benchmarks and stress tests that are run manually: `python -m benchmarks.speed --help`.
-
-They use the test suite's temporary database servers. The package never imports them.
-"""
+"""Benchmarks and stress tests: see README.md. The package never imports them."""

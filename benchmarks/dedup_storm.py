@@ -8,26 +8,26 @@ r"""Stress test in which dispatcher and worker processes compete for a few dedup
 
 Runs until --added jobs have been added and --lost INSERTs have lost the race for a
 dedup id. The dedup ids are replaced after every --fresh added jobs. Then it checks the
-results, prints figures for docs/reference/performance.md, and exits with status 1 if a check
+results, prints a row of figures, and exits with status 1 if a check
 failed. Use a dedicated server, because MySQL and MariaDB count deadlocks for the whole
 server.
 """
 
-import argparse
 import json
 import multiprocessing
 import os
-import sys
 import traceback
 from collections import Counter
 from contextlib import contextmanager
 
 import django
 
+from benchmarks.harness.program import create_parser, run_program
 
-def main(arguments=None):
+
+def main():
     """Run the stress test and return the exit code."""
-    options = _parser().parse_args(arguments)
+    options = _parser().parse_args()
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     django.setup()
     with _test_database():
@@ -41,9 +41,7 @@ def main(arguments=None):
 
 
 def _parser():
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.dedup_storm", description=__doc__.split("\n\n")[0]
-    )
+    parser = create_parser("dedup_storm", __doc__, seconds=300)
     for name, default in {
         "dispatchers": 6,
         "workers": 4,
@@ -51,7 +49,6 @@ def _parser():
         "added": 1000,
         "lost": 1000,
         "fresh": 20,
-        "seconds": 300,
     }.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     kinds = ["alone", "inside", "replacing", "batch"]
@@ -266,4 +263,4 @@ def _print_results(options, seconds, stats, deadlocks, problems):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_program(main)

@@ -5,13 +5,12 @@ the day before, as the default retention does. On PostgreSQL, a VACUUM then stan
 for autovacuum. A row shows the size of the table and its indexes after each day.
 """
 
-import os
 import sys
 from typing import Any
 
-from benchmarks.database import DATABASE_KINDS, environment, run, temporary_database
-from benchmarks.options import create_parser
-from tests.support.databases.servers import stop_on_signals
+from benchmarks.harness.database import django_database, run
+from benchmarks.harness.program import create_parser, run_program
+from benchmarks.harness.workers import RUNJOBS
 
 # Jobs arrive and are removed in this many batches a day.
 BATCHES_PER_DAY = 4
@@ -26,19 +25,13 @@ _SIZE_SQL = {
 }
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark and print the table."""
-    parser = create_parser("disk_space", __doc__)
-    parser.add_argument("--db", choices=DATABASE_KINDS, default="postgres")
+    parser = create_parser("disk_space", __doc__, db="postgres")
     parser.add_argument("--n", type=int, default=20_000, help="jobs a day (20000)")
     parser.add_argument("--days", type=int, default=10)
-    options = parser.parse_args(arguments)
-    stop_on_signals()
-    with temporary_database(options.db) as db_settings:
-        os.environ |= environment(db_settings)
-        import django
-
-        django.setup()
+    options = parser.parse_args()
+    with django_database(options.db) as db_settings:
         measure(db_settings, options.n, options.days)
     return 0
 
@@ -47,8 +40,7 @@ def measure(db_settings: dict[str, Any], jobs_per_day: int, days: int) -> None:
     """Print a table row for each day."""
     from django.db import connection
 
-    from benchmarks.speed import state
-    from benchmarks.speed.measures import RUNJOBS
+    from benchmarks.harness import state
     from benchmarks.tasks import send_receipt
     from django_leasequeue.models import Job
 
@@ -70,4 +62,4 @@ def measure(db_settings: dict[str, Any], jobs_per_day: int, days: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

@@ -9,19 +9,14 @@ worker. Requires /proc.
 
 import argparse
 import contextlib
-import os
-import sys
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
-from benchmarks.database import temporary_database_and_server
-from benchmarks.options import create_parser
-from benchmarks.speed.workers import run_workers
+from benchmarks.harness.database import temporary_database_and_server
+from benchmarks.harness.program import create_parser, run_program
+from benchmarks.harness.workers import RUNJOBS, process_tree_cpu_seconds, run_workers
 from django_leasequeue import clock
-from tests.support.databases.server_programs import ServerMissing
-from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 KINDS = ("postgres", "mariadb", "mysql")
 # These queries count themselves, so the difference of two readings is one too high.
@@ -33,20 +28,16 @@ STATEMENT_COUNT_SQL = {
 WORKER_REGISTERED_SQL = "SELECT 1 FROM leasequeue_worker"
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark, print the table and return the exit code."""
-    options = parse_args(arguments)
-    stop_on_signals()
+    options = parse_args()
     print(
         "| server | statements/s | worker | server with worker | server without worker |"
     )
     print("|---|---|---|---|---|", flush=True)
     for kind in options.db:
-        try:
-            with temporary_database_and_server(kind) as (db_settings, server):
-                cells = measure(kind, db_settings, server.process.pid, options)
-        except (ServerMissing, ServerFailed) as error:
-            sys.exit(str(error))
+        with temporary_database_and_server(kind) as (db_settings, server):
+            cells = measure(kind, db_settings, server.process.pid, options)
         print(f"| {' | '.join([kind, *cells])} |", flush=True)
     return 0
 
@@ -58,9 +49,7 @@ def measure(
     seconds = options.seconds
     with driver_cursor(kind, db_settings) as cursor:
         _, server_only = sample_usage(seconds, cursor, kind, [server_pid])
-        with run_workers(
-            ["django", "runjobs", "--verbosity=0"], db_settings
-        ) as running:
+        with run_workers(RUNJOBS, db_settings) as running:
             running.wait_for(
                 lambda: cursor.execute(WORKER_REGISTERED_SQL) and cursor.fetchone()
             )
@@ -82,20 +71,6 @@ def sample_usage(
     after = [process_tree_cpu_seconds(root) for root in roots]
     counted, took = count_statements(cursor, kind) - counted - 1, clock.now() - began
     return counted / took, [(b - a) / took for a, b in zip(before, after, strict=True)]
-
-
-def process_tree_cpu_seconds(root: int) -> float:
-    """Return the CPU time of a process and its descendants, including those that have exited."""
-    parents, ticks = {}, {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            fields = stat.read_text().rpartition(")")[2].split()
-            pid = int(stat.parent.name)
-            parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
-    tree = {root}
-    while children := {pid for pid, parent in parents.items() if parent in tree} - tree:
-        tree |= children
-    return sum(ticks.get(pid, 0) for pid in tree) / os.sysconf("SC_CLK_TCK")
 
 
 @contextlib.contextmanager
@@ -130,16 +105,15 @@ def count_statements(cursor, kind: str) -> int:
     return int(cursor.fetchone()[1])
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("idle", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser("idle", __doc__, seconds=60)
     add = parser.add_argument
     add("--db", nargs="+", choices=KINDS, default=KINDS, help="servers (default: all)")
-    add("--seconds", type=float, default=60.0, help="duration of each measurement (60)")
     # On MySQL and MariaDB, a worker polls more often during its first ten seconds.
     until = "seconds to wait for the worker's startup work to finish (20)"
     add("--settling", type=float, default=20.0, help=until)
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

@@ -14,10 +14,8 @@ began are taken from the job's errors.
 
 import contextlib
 import json
-import os
 import random
 import signal
-import sys
 import tempfile
 import threading
 import time
@@ -26,13 +24,9 @@ from collections import Counter
 from datetime import datetime, timedelta
 from pathlib import Path
 
-import django
-
-from benchmarks import database
-from benchmarks.chaos.workers import Worker
-from benchmarks.options import create_parser
+from benchmarks.harness import database, stress
+from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
 from django_leasequeue import clock
-from tests.support.databases import servers
 
 # The limit of each concurrency key.
 LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}
@@ -40,8 +34,6 @@ LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}
 RATES = {"even": (1, 0.2), "burst": (4, 1), "long": (9, 2)}
 # The dispatch rate, the maximum job duration, and the range of seconds between two kills.
 JOBS_PER_SECOND, MAX_JOB_SECONDS, KILL_INTERVAL_SECONDS = 40, 0.1, (0.3, 1.5)
-# Seconds to wait for all jobs to finish after the last kill, and for a worker to stop.
-DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
 SETTINGS = json.dumps(
     {
         "TASK_MODULES": ["benchmarks.tasks"],
@@ -55,22 +47,16 @@ SETTINGS = json.dumps(
 )
 
 
-def main(arguments=None):
+def main():
     """Run the stress test and return the exit code."""
-    parser = create_parser("limits", __doc__)
-    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
-    parser.add_argument("--seconds", type=float, default=30)
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
-    options = parser.parse_args(arguments)
-    servers.stop_on_signals()
+    parser = create_parser("limits", __doc__, db="sqlite", seconds=30, seed=RANDOM_SEED)
+    options = parser.parse_args()
     with (
-        database.temporary_database_and_server(options.db) as (db_settings, _),
+        database.django_database(
+            options.db, BENCHMARK_SETTINGS=SETTINGS
+        ) as db_settings,
         tempfile.TemporaryDirectory() as directory,
     ):
-        os.environ.update(
-            database.environment(db_settings, BENCHMARK_SETTINGS=SETTINGS)
-        )
-        django.setup()
         return _run(options, db_settings, Path(directory))
 
 
@@ -79,23 +65,15 @@ def _run(options, db_settings, directory):
     lock_dir = directory / "locks"
     lock_dir.mkdir()
     with contextlib.ExitStack() as stack:
-        workers = []
-        for number in range(4):
-            workers.append(Worker(number, db_settings, directory, SETTINGS))
-            stack.callback(workers[-1].close)
+        workers = stress.start_workers(
+            stack, [db_settings] * 4, directory, settings=SETTINGS
+        )
         watcher = ConcurrencyMonitor()
         stack.callback(watcher.close)
         kills = _dispatch_and_kill(options.seconds, workers, rng, lock_dir)
-        kills_ended_at = clock.now()
-        while (
-            _count_unfinished_jobs()
-            and clock.now() < kills_ended_at + DRAIN_TIMEOUT_SECONDS
-        ):
-            time.sleep(0.1)
-        seconds = clock.now() - kills_ended_at
-        codes = [worker.stop_gracefully(STOP_TIMEOUT_SECONDS) for worker in workers]
+        seconds = stress.wait_until_drained()
+        problems = stress.stop_workers(workers)
         watcher.close()
-        problems = [] if set(codes) == {0} else [f"The workers exited with {codes}."]
         problems += watcher.problems + _find_problems(lock_dir)
         starts = _read_starts(lock_dir)
         peak_starts = {key: _max_starts_per_period(starts, key) for key in RATES}
@@ -105,9 +83,8 @@ def _run(options, db_settings, directory):
             if count > RATES[key][0]
         ]
         if problems:
-            for worker in workers:
-                print(f"--- Worker {worker.number}:\n{worker.output()[-20000:]}")
-    kill_summary = ", ".join(f"{n} {name}" for name, n in sorted(kills.items()))
+            stress.print_logs(workers)
+    kill_summary = stress.format_counts(kills)
     print(
         f"{options.db}: {_count_jobs()} jobs, {kill_summary}, {watcher.polls} polls, "
         "peak concurrency "
@@ -126,7 +103,7 @@ def _dispatch_and_kill(seconds, workers, rng, lock_dir):
     kills = Counter()
     # Wait until every worker has started before killing any.
     for worker in workers:
-        worker.wait_until_started(STOP_TIMEOUT_SECONDS)
+        worker.wait_until_started(stress.STOP_TIMEOUT_SECONDS)
     deadline, next_kill_at = clock.now() + seconds, 0.0
     while clock.now() < deadline:
         _dispatch(rng, lock_dir)
@@ -217,13 +194,6 @@ class ConcurrencyMonitor:
             connection.close()
 
 
-def _count_unfinished_jobs():
-    from django_leasequeue.models import Job
-    from django_leasequeue.states import FINAL
-
-    return Job.objects.exclude(status__in=FINAL).count()
-
-
 def _count_jobs():
     from django_leasequeue.models import Job
 
@@ -280,4 +250,4 @@ def _find_problems(lock_dir):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_program(main)

@@ -8,13 +8,13 @@ fillfactor) that the migrations set.
 """
 
 import argparse
-import os
-import sys
 
-from benchmarks.database import DATABASE_KINDS, environment, temporary_database
-from benchmarks.options import create_parser
+from benchmarks.harness.database import (
+    django_database,
+)
+from benchmarks.harness.program import create_parser, run_program
+from benchmarks.harness.workers import RUNJOBS, run_workers
 from django_leasequeue import clock
-from tests.support.databases.servers import stop_on_signals
 
 MIB = 2**20
 COLUMNS = ["jobs", "jobs/s", "worker MiB"]
@@ -26,15 +26,10 @@ FROM pg_stat_user_tables WHERE relname = %s
 """
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark and print the table. Return 1 if a job ran twice."""
-    options = parse_args(arguments)
-    stop_on_signals()
-    with temporary_database(options.db) as db_settings:
-        os.environ |= environment(db_settings)
-        import django
-
-        django.setup()
+    options = parse_args()
+    with django_database(options.db) as db_settings:
         return measure(db_settings, options)
 
 
@@ -42,10 +37,8 @@ def measure(db_settings, options) -> int:
     """Insert and run the jobs, printing a table row after each tenth of them."""
     from django.db import connection
 
-    from benchmarks.rows import insert_jobs
-    from benchmarks.speed import state
-    from benchmarks.speed.measures import RUNJOBS
-    from benchmarks.speed.workers import run_workers
+    from benchmarks.harness import state
+    from benchmarks.harness.rows import insert_jobs
     from django_leasequeue.db import reset_storage_parameters_sql
 
     if options.full_pages:
@@ -94,7 +87,7 @@ def table_stats(count: int, wal: float) -> tuple[list[str], float]:
     """
     from django.db import connection
 
-    from benchmarks.speed import state
+    from benchmarks.harness import state
 
     if connection.vendor != "postgresql":
         return [], 0
@@ -106,15 +99,14 @@ def table_stats(count: int, wal: float) -> tuple[list[str], float]:
     return [f"{dead:,}", *sizes, str(vacuums), per_job], float(now)
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("long_drain", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser(
+        "long_drain", __doc__, db="postgres", n=1_000_000, seconds=900
+    )
     add = parser.add_argument
-    add("--db", choices=DATABASE_KINDS, default="postgres", help="database (postgres)")
-    add("--n", type=int, default=1_000_000, help="number of jobs (1000000)")
-    add("--seconds", type=float, default=900.0, help="time limit in seconds (900)")
     add("--full-pages", action="store_true", help="reset fillfactor (PostgreSQL)")
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

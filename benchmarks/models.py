@@ -1,29 +1,13 @@
-"""Models for the benchmarks: baseline jobs, rows that tasks update, and chaos test records."""
+"""The rows that the tasks and dispatchers of the benchmarks write."""
 
 from django.db import models
 
-from django_leasequeue.db import PartialIndex
 
+class CallerRow(models.Model):
+    """A row that benchmarks.cluster writes in the transaction of a dispatch."""
 
-class FloorJob(models.Model):
-    """A job of the minimal baseline queue, without leases, retries, dedup or errors."""
-
-    # 0 is pending, 1 is running and 2 is finished.
-    status = models.SmallIntegerField(default=0)
-    priority = models.IntegerField(default=0)
+    # The job's id and the outcome of the dispatch.
     args = models.JSONField()
-    created_at = models.DateTimeField(auto_now_add=True)
-    started_at = models.DateTimeField(null=True)
-    finished_at = models.DateTimeField(null=True)
-
-    class Meta:
-        indexes = [
-            PartialIndex(
-                fields=["-priority", "id"],
-                where={"status": 0},
-                name="benchmarks_floor",
-            )
-        ]
 
 
 class Row(models.Model):
@@ -31,12 +15,6 @@ class Row(models.Model):
 
     id = models.IntegerField(primary_key=True)
     changes = models.IntegerField(default=0)
-
-
-class InsertedRow(models.Model):
-    """A row that a benchmark task inserts."""
-
-    number = models.IntegerField()
 
 
 class ChaosEffect(models.Model):

@@ -12,9 +12,8 @@ import sys
 from typing import NamedTuple
 from unittest import mock
 
-from benchmarks.database import environment, temporary_database
-from benchmarks.options import create_parser
-from tests.support.databases.servers import stop_on_signals
+from benchmarks.harness.database import django_database
+from benchmarks.harness.program import create_parser, run_program
 
 
 class Optimization(NamedTuple):
@@ -43,21 +42,18 @@ OPTIMIZATIONS = {
 }
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark and print a table row for each optimization."""
-    parser = create_parser("optimizations", __doc__)
-    parser.add_argument("--n", type=int, default=2000, help="jobs in each turn (2000)")
-    parser.add_argument("--turns", type=int, default=5)
+    parser = create_parser("optimizations", __doc__, n=2000, turns=5)
     parser.add_argument("--only", choices=OPTIMIZATIONS, help="print only this row")
-    options = parser.parse_args(arguments)
-    stop_on_signals()
+    options = parser.parse_args()
     if options.only:
         compare(options.only, options.n, options.turns)
         return 0
     print("| optimization | database | measure | with / without | lowest to highest |")
     print("|---|---|---|---|---|", flush=True)
     # Django is set up for one database, so each row needs its own process.
-    command = [sys.executable, "-m", "benchmarks.optimizations", *arguments]
+    command = [sys.executable, "-m", "benchmarks.optimizations", *sys.argv[1:]]
     for name in OPTIMIZATIONS:
         subprocess.run([*command, "--only", name], check=True)
     return 0
@@ -66,15 +62,11 @@ def main(arguments: list[str]) -> int:
 def compare(name: str, count: int, turns: int) -> None:
     """Measure one optimization in alternating order, and print its row."""
     database, measure_name, function, prefetch = OPTIMIZATIONS[name]
-    with temporary_database(database) as db_settings:
-        settings = json.dumps({"PREFETCH": prefetch})
-        os.environ |= environment(db_settings, BENCHMARK_SETTINGS=settings)
-        import django
-
-        django.setup()
+    settings = json.dumps({"PREFETCH": prefetch})
+    with django_database(database, BENCHMARK_SETTINGS=settings) as db_settings:
         from benchmarks.speed.measures import SpeedBenchmark
 
-        measure = SpeedBenchmark(db_settings, count, 0).measures()[measure_name]
+        measure = SpeedBenchmark(db_settings, count).measures()[measure_name]
         ratios = []
         for turn in range(turns):
             rates = {}
@@ -89,4 +81,4 @@ def compare(name: str, count: int, turns: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

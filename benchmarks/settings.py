@@ -1,6 +1,6 @@
 """Django settings for the benchmark processes, read from environment variables.
 
-BENCHMARK_DATABASE  JSON: a DATABASES entry, created by `benchmarks.database`
+BENCHMARK_DATABASE  JSON: a DATABASES entry, created by `benchmarks.harness.database`
 BENCHMARK_DIRECT    JSON: the same database without the proxy, for the chaos tasks
 BENCHMARK_SETTINGS  JSON: the LEASEQUEUE setting
 """

@@ -13,9 +13,9 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from benchmarks.options import create_parser
+from benchmarks.harness.database import ROOT
+from benchmarks.harness.program import create_parser, run_program
 
-ROOT = Path(__file__).resolve().parent.parent
 # Maps each measure to the code that follows django.setup().
 MEASURES = {
     "setup": "",
@@ -31,13 +31,12 @@ print(sum(name.startswith("django_leasequeue") for name in sys.modules))
 """
 
 
-def main(arguments=None):
+def main():
     """Run the benchmark and print a table."""
-    parser = create_parser("startup", __doc__)
+    parser = create_parser("startup", __doc__, turns=15)
     parser.add_argument("--only", choices=MEASURES, nargs="+", default=list(MEASURES))
-    parser.add_argument("--turns", type=int, default=15)
     parser.add_argument("--tree", type=Path, default=ROOT, help="the clone to measure")
-    options = parser.parse_args(arguments)
+    options = parser.parse_args()
     print("| measure | without the app | with the app | ratio | modules of the app |")
     print("|---|--:|--:|--:|--:|")
     with tempfile.TemporaryDirectory() as directory:
@@ -100,4 +99,4 @@ def _get_cpu_time_of_children():
 
 
 if __name__ == "__main__":
-    main()
+    run_program(main)

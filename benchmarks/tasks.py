@@ -9,8 +9,8 @@ import time
 from django.db import Error, connections, transaction
 from django.db.models import F
 
-from benchmarks.models import ChaosEffect, InsertedRow, Row
-from benchmarks.record import record_run, record_start
+from benchmarks.harness.record import record_start
+from benchmarks.models import ChaosEffect, Row
 from django_leasequeue import Retry, Snooze, clock, task
 
 # The number of steps in a `chaos_steps` job.
@@ -34,21 +34,6 @@ def real(number: int) -> None:
     """Update one row with the ORM."""
     Row.objects.filter(pk=number).update(changes=F("changes") + 1)
     record_start(number)
-
-
-@task(name="insert")
-def insert(number: int) -> None:
-    """Insert one row with the ORM."""
-    with record_run(number):
-        InsertedRow.objects.create(number=number)
-
-
-@task(name="request")
-def request(number: int) -> None:
-    """Wait for 10 ms, as for a fast remote service, and insert one row."""
-    record_start(number)
-    time.sleep(0.01)
-    InsertedRow.objects.create(number=number)
 
 
 @task(name="real_in_steps", takes_context=True)
@@ -79,33 +64,6 @@ def atomic_real(number: int) -> None:
     """Update one row in the same transaction that stores the job's outcome."""
     Row.objects.filter(pk=number).update(changes=F("changes") + 1)
     record_start(number)
-
-
-@task(name="anoop")
-async def anoop(number: int) -> None:
-    """Do nothing except record the start, as a coroutine."""
-    record_start(number)
-
-
-@task(name="atomic_noop", atomic=True, timeout=60)
-def atomic_noop(number: int) -> None:
-    """Do nothing except record the start, inside the job's transaction."""
-    record_start(number)
-
-
-@task(name="sleep")
-def sleep(number: int, seconds: float) -> None:
-    """Record the start, and occupy a thread for `seconds`."""
-    record_start(number)
-    time.sleep(seconds)
-
-
-@task(name="sleep_in_steps", takes_context=True)
-def sleep_in_steps(context, number: int, seconds: float) -> None:
-    """Record the start, and occupy a thread for `seconds` in several steps."""
-    record_start(number)
-    for step in range(STEPS):
-        context.step(f"step {step}", time.sleep, seconds / STEPS)
 
 
 @task(name="hold", takes_context=True)

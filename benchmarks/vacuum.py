@@ -4,15 +4,12 @@ The table keeps --n finished jobs. For each scale factor, jobs run until autovac
 start. The buffers of a poll before and after the VACUUM, and of the VACUUM, are printed.
 """
 
-import os
-import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from uuid import uuid4
 
-from benchmarks.database import environment, temporary_database
-from benchmarks.options import create_parser
-from tests.support.databases.servers import stop_on_signals
+from benchmarks.harness.database import django_database
+from benchmarks.harness.program import create_parser, run_program
 
 SCALE_FACTORS = (0.2, 0.05, 0.02, 0.01)
 COLUMNS = ["scale factor", "poll before", "poll after", "VACUUM per job"]
@@ -22,25 +19,19 @@ FROM pg_statio_user_tables WHERE relname = 'leasequeue_job'
 """
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark and print the table."""
-    parser = create_parser("vacuum", __doc__)
-    parser.add_argument("--n", type=int, default=1_000_000, help="kept jobs (1000000)")
-    options = parser.parse_args(arguments)
-    stop_on_signals()
-    with temporary_database("postgres") as db_settings:
-        os.environ |= environment(db_settings)
-        import django
-
-        django.setup()
+    parser = create_parser("vacuum", __doc__, n=1_000_000)
+    options = parser.parse_args()
+    with django_database("postgres"):
         measure(options.n)
     return 0
 
 
 def measure(kept: int) -> None:
     """Print a table row for each scale factor."""
-    from benchmarks.rows import insert_jobs
-    from benchmarks.speed.state import fetch
+    from benchmarks.harness.rows import insert_jobs
+    from benchmarks.harness.state import fetch
     from django_leasequeue import db
     from django_leasequeue.models import Job
 
@@ -80,4 +71,4 @@ def measure(kept: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

@@ -9,49 +9,31 @@ their children, and fork servers are killed too.
 
 Then the faults stop, and once all jobs have finished every row is checked: no job is
 lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
-often than its recorded recoveries explain. Prints a row of the table in
-docs/reference/performance.md and exits with status 1 if a check failed. --seed repeats the random
-choices, but the timing differs from run to run.
+often than its recorded recoveries explain. Prints a row of figures, and exits with
+status 1 if a check failed. --seed repeats the random choices, but the timing differs
+from run to run.
 """
 
 import contextlib
 import json
-import os
-import random
-import subprocess
-import sys
 import tempfile
-import time
 from pathlib import Path
 
-import django
-
-from benchmarks import database
-from benchmarks.chaos.workers import Worker
-from benchmarks.options import create_parser
-from django_leasequeue import clock
-from tests.support.databases import servers
-
-# Seconds to wait for all jobs to finish after the last fault, and for a worker to stop.
-DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
+from benchmarks.harness import database, stress
+from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
 
 
-def main(arguments=None):
+def main():
     """Run the fault-injection test and return the exit code."""
-    parser = create_parser("chaos", __doc__)
-    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
-    parser.add_argument("--seconds", type=float, default=60)
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
+    parser = create_parser("chaos", __doc__, db="sqlite", seconds=60, seed=RANDOM_SEED)
     parser.add_argument("--preload", action="store_true", help="pass it to runjobs")
-    options = parser.parse_args(arguments)
-    servers.stop_on_signals()
+    options = parser.parse_args()
     with (
         database.temporary_database_and_server(options.db) as (db_settings, server),
         tempfile.TemporaryDirectory() as directory,
     ):
         tasks = json.dumps({"TASK_MODULES": ["benchmarks.tasks"]})
-        os.environ.update(database.environment(db_settings, BENCHMARK_SETTINGS=tasks))
-        django.setup()
+        database.setup_django(db_settings, BENCHMARK_SETTINGS=tasks)
         return _run(options, db_settings, server, Path(directory))
 
 
@@ -60,15 +42,15 @@ def _run(options, db_settings, server, directory):
     from benchmarks.chaos.faults import FaultInjector
 
     with contextlib.ExitStack() as stack:
-        workers = []
-        for number in range(3):
-            workers.append(
-                Worker(number, db_settings, directory, preload=options.preload)
+        workers = stress.start_workers(
+            stack, [db_settings] * 3, directory, preload=options.preload
+        )
+        dispatchers = [
+            stress.start_dispatcher(
+                stack, "benchmarks.chaos.dispatcher", db_settings, directory, seed
             )
-            stack.callback(workers[-1].close)
-        dispatchers = [_start_dispatcher(directory, options.seed + n) for n in range(2)]
-        for process in dispatchers:
-            stack.callback(process.kill)
+            for seed in (options.seed, options.seed + 1)
+        ]
         killer = FaultInjector(workers, server, options.seed)
         problems = []
         try:
@@ -76,29 +58,13 @@ def _run(options, db_settings, server, directory):
         except AssertionError as error:
             problems.append(str(error))
         killer.close()
-        # communicate() closes a dispatcher's standard input, which makes it stop.
-        unknown = sum(
-            int(process.communicate(timeout=DRAIN_TIMEOUT_SECONDS)[0])
-            for process in dispatchers
-        )
-        faults_ended_at = clock.now()
-        drain_timeout = 0 if problems else DRAIN_TIMEOUT_SECONDS
-        while (
-            verdict.count_unfinished_jobs()
-            and clock.now() < faults_ended_at + drain_timeout
-        ):
-            time.sleep(0.2)
-        seconds = clock.now() - faults_ended_at
-        codes = [worker.stop_gracefully(STOP_TIMEOUT_SECONDS) for worker in workers]
-        if set(codes) != {0}:
-            problems.append(f"The workers exited with {codes}.")
-        added = [
-            int(line) for path in directory.glob("added-*") for line in path.open()
-        ]
+        unknown = sum(map(int, stress.stop_dispatchers(dispatchers)))
+        seconds = 0 if problems else stress.wait_until_drained()
+        problems += stress.stop_workers(workers)
+        added = stress.read_added_ids(directory)
         problems += verdict.find_problems(added)
         if problems:
-            for worker in workers:
-                print(f"--- Worker {worker.number}:\n{worker.output()[-20000:]}")
+            stress.print_logs(workers)
     _print_results(
         options,
         killer,
@@ -110,16 +76,6 @@ def _run(options, db_settings, server, directory):
     return 1 if problems else 0
 
 
-def _start_dispatcher(directory, seed):
-    command = [sys.executable, "-m", "benchmarks.chaos.dispatcher"]
-    return subprocess.Popen(
-        [*command, directory / f"added-{seed}", str(seed)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        cwd=database.ROOT,
-    )
-
-
 def _print_results(options, killer, figures, unknown, seconds, problems):
     cells = [
         options.db,
@@ -129,21 +85,19 @@ def _print_results(options, killer, figures, unknown, seconds, problems):
         figures["recoveries"],
         figures["max_recoveries"],
         unknown,
-        _format_counts(killer.fault_counts),
+        stress.format_counts(killer.fault_counts),
         f"{seconds:.1f}",
         len(problems),
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
     if options.preload:
-        print(f"Children killed or frozen: {_format_counts(killer.child_counts)}.")
+        print(
+            f"Children killed or frozen: {stress.format_counts(killer.child_counts)}."
+        )
     print(f"Seed {options.seed}.")
     for text in problems[:20]:
         print(text)
 
 
-def _format_counts(counts):
-    return ", ".join(f"{n} {name}" for name, n in sorted(counts.items())) or "none"
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run_program(main)

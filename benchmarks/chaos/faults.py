@@ -8,7 +8,7 @@ from collections import Counter
 
 from django.db import Error, connection
 
-from benchmarks.chaos.workers import LEASE
+from benchmarks.harness.killable import LEASE
 from django_leasequeue import clock
 
 # Minimum and maximum seconds between two faults.

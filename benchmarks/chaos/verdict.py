@@ -4,7 +4,7 @@ from collections import Counter
 
 from benchmarks.models import ChaosEffect
 from django_leasequeue.models import Job
-from django_leasequeue.states import FINAL, Status
+from django_leasequeue.states import Status
 
 
 def find_problems(added):
@@ -51,11 +51,6 @@ def _find_dedup_overlaps(jobs):
             problems.append(f"Jobs {previous.pk} and {job.pk} both held {dedup!r}.")
         by_id[dedup] = job
     return problems
-
-
-def count_unfinished_jobs():
-    """Return the number of unfinished jobs."""
-    return Job.objects.exclude(status__in=FINAL).count()
 
 
 def collect_counts():

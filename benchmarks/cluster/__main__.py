@@ -25,52 +25,34 @@ isn't installed.
 
 import contextlib
 import json
-import os
-import random
-import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 
-import django
-
-from benchmarks import database
-from benchmarks.chaos.workers import Worker
 from benchmarks.cluster import galera
-from benchmarks.options import create_parser
-from django_leasequeue import clock
-from tests.support.databases import group_replication, servers
-from tests.support.databases.server_programs import ServerMissing
+from benchmarks.harness import database, stress
+from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
+from tests.support.databases import group_replication
 from tests.support.runner import system_packages
 
-# Seconds to wait for all jobs to finish after the last fault, and for a worker to stop.
-DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
 SETTINGS = json.dumps({"TASK_MODULES": ["benchmarks.tasks"]})
 
 
-def main(arguments=None):
+def main():
     """Run the cluster test and return the exit code."""
-    parser = create_parser("cluster", __doc__)
+    parser = create_parser("cluster", __doc__, seconds=60, seed=RANDOM_SEED)
     parser.add_argument("kind", choices=["galera", "group"])
-    parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--kill-nodes", action="store_true")
     parser.add_argument(
         "--no-kills", action="store_true", help="don't kill any workers"
     )
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
-    options = parser.parse_args(arguments)
-    servers.stop_on_signals()
-    try:
-        cluster = _create_cluster(options.kind, long_timeouts=options.no_kills)
-    except ServerMissing as missing:
-        sys.exit(str(missing))
+    options = parser.parse_args()
+    cluster = _create_cluster(options.kind, long_timeouts=options.no_kills)
     with cluster as nodes, tempfile.TemporaryDirectory() as directory:
         entries = [database.server_db_settings(node.kind, node.url) for node in nodes]
         database.create_database(nodes[0].kind, entries[0])
         database.migrate(entries[0])
-        os.environ.update(database.environment(entries[0], BENCHMARK_SETTINGS=SETTINGS))
-        django.setup()
+        database.setup_django(entries[0], BENCHMARK_SETTINGS=SETTINGS)
         return _run(options, nodes, entries, Path(directory))
 
 
@@ -94,20 +76,22 @@ def _run(options, nodes, entries, directory):
 
     schedule.create_every_second("chaos", [0, 0])
     with contextlib.ExitStack() as stack:
-        workers = []
-        for number, db_settings in enumerate(entries):
-            # Without kills, keep the default long lease, so that none expires on a busy machine.
-            overrides = {"settings": SETTINGS} if options.no_kills else {}
-            workers.append(Worker(number, db_settings, directory, **overrides))
-            stack.callback(workers[-1].close)
+        # Without kills, keep the default long lease, so that none expires on a busy machine.
+        overrides = {"settings": SETTINGS} if options.no_kills else {}
+        workers = stress.start_workers(stack, entries, directory, **overrides)
         for worker in workers:
-            worker.wait_until_started(STOP_TIMEOUT_SECONDS)
+            worker.wait_until_started(stress.STOP_TIMEOUT_SECONDS)
         dispatchers = [
-            _start_dispatcher(db_settings, directory, f"{options.seed}-{number}")
+            stress.start_dispatcher(
+                stack,
+                "benchmarks.cluster.dispatcher",
+                db_settings,
+                directory,
+                f"{options.seed}-{number}",
+                directory,
+            )
             for number, db_settings in enumerate(entries)
         ]
-        for process in dispatchers:
-            stack.callback(process.kill)
         problems = []
         killer = ClusterFaultInjector(
             workers, nodes if options.kill_nodes else [], options.seed
@@ -120,49 +104,22 @@ def _run(options, nodes, entries, directory):
         except AssertionError as error:
             problems.append(str(error))
         killer.close()
-        # communicate() closes a dispatcher's standard input, which makes it stop.
-        reports = [
-            json.loads(dispatcher.communicate(timeout=DRAIN_TIMEOUT_SECONDS)[0])
-            for dispatcher in dispatchers
-        ]
+        reports = [json.loads(text) for text in stress.stop_dispatchers(dispatchers)]
         connections.close_all()
         with connections["default"].cursor() as cursor:
             nodes[0].read_latest(cursor)
         Schedule.objects.all().pause()
-        faults_ended_at = clock.now()
-        while (
-            chaos_verdict.count_unfinished_jobs()
-            and clock.now() < faults_ended_at + DRAIN_TIMEOUT_SECONDS
-            and not problems
-        ):
-            time.sleep(0.2)
-        seconds = clock.now() - faults_ended_at
-        codes = [worker.stop_gracefully(STOP_TIMEOUT_SECONDS) for worker in workers]
-        if set(codes) != {0}:
-            problems.append(f"The workers exited with {codes}.")
-        added = [
-            int(line) for path in directory.glob("added-*") for line in path.open()
-        ]
+        seconds = 0 if problems else stress.wait_until_drained()
+        problems += stress.stop_workers(workers)
+        added = stress.read_added_ids(directory)
         problems += chaos_verdict.find_problems(added)
         logs = [worker.output() for worker in workers]
         problems += verdict.find_problems(reports, logs, nodes, directory)
         if problems:
-            for worker, log in zip(workers, logs, strict=True):
-                print(f"--- Worker {worker.number}:\n{log[-20000:]}")
+            stress.print_logs(workers)
     figures = chaos_verdict.collect_counts() | verdict.collect_counts(reports, nodes)
     _print_results(options, killer.fault_counts, figures, seconds, problems)
     return 1 if problems else 0
-
-
-def _start_dispatcher(db_settings, directory, seed):
-    command = [sys.executable, "-m", "benchmarks.cluster.dispatcher"]
-    return subprocess.Popen(
-        [*command, directory / f"added-{seed}", seed, directory],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        cwd=database.ROOT,
-        env=database.environment(db_settings),
-    )
 
 
 def _print_results(options, faults, figures, seconds, problems):
@@ -177,7 +134,7 @@ def _print_results(options, faults, figures, seconds, problems):
         figures["refused"],
         figures["retries"],
         figures["outages"],
-        ", ".join(f"{n} {fault}" for fault, n in sorted(faults.items())) or "none",
+        stress.format_counts(faults),
         f"{seconds:.1f}",
         len(problems),
     ]
@@ -188,4 +145,4 @@ def _print_results(options, faults, figures, seconds, problems):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_program(main)

@@ -79,7 +79,7 @@ class Dispatcher:
         """Dispatch a job and insert a row in one transaction, retrying on transient errors."""
         from django.db import Error, connection, transaction
 
-        from benchmarks.models import FloorJob
+        from benchmarks.models import CallerRow
         from django_leasequeue import db
 
         args, dedup = self.args(), self.dedup()
@@ -89,7 +89,7 @@ class Dispatcher:
                     job, outcome = Job.objects.dispatch(
                         task, args, dedup=dedup, meta={"inside": True}
                     )
-                    FloorJob.objects.create(args=[job.pk, outcome.value])
+                    CallerRow.objects.create(args=[job.pk, outcome.value])
                 return [(job, outcome)]
             except Error as error:
                 if not db.is_transient(error, connection):

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from django.db.models import Count, Max, Sum
 
 from benchmarks.cluster.dispatcher import RATE_LIMIT
-from benchmarks.models import ChaosEffect, FloorJob
+from benchmarks.models import CallerRow, ChaosEffect
 from benchmarks.tasks import STEPS
 from benchmarks.ticking.schedulers import check_ticks
 from django_leasequeue.models import Job, Schedule, Step
@@ -19,7 +19,7 @@ _UNHANDLED_CONFLICT = re.compile(
 )
 # These tables must have the same contents on all nodes.
 _TABLES = [
-    model._meta.db_table for model in (Job, Step, Schedule, ChaosEffect, FloorJob)
+    model._meta.db_table for model in (Job, Step, Schedule, ChaosEffect, CallerRow)
 ]
 
 
@@ -59,7 +59,7 @@ def find_problems(reports, logs, nodes, lock_dir):
 def _find_partial_transactions():
     """Return a message for each dispatcher transaction that was only partly committed."""
     jobs = dict(Job.objects.values_list("pk", "meta"))
-    caller_rows = list(FloorJob.objects.values_list("args", flat=True))
+    caller_rows = list(CallerRow.objects.values_list("args", flat=True))
     added = {pk for pk, outcome in caller_rows if outcome == "added"}
     # A replacing dispatch gives its meta to another caller's job.
     replaced = {pk for pk, outcome in caller_rows if outcome == "replaced"}

@@ -31,17 +31,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from benchmarks.database import (
-    DATABASE_KINDS,
+from benchmarks.harness.database import (
     ROOT,
     environment,
     temporary_database_and_server,
 )
+from benchmarks.harness.program import create_parser, run_program
 from benchmarks.job_cost.kinds import KINDS
-from benchmarks.options import create_parser
-from benchmarks.versions import THIS_VERSION, copy_package, import_path
-from tests.support.databases.server_programs import ServerMissing
-from tests.support.databases.servers import ServerFailed, stop_on_signals
+from benchmarks.job_cost.versions import THIS_VERSION, copy_package, import_path
 
 COLUMNS = ("jobs/s", "worker CPU, µs", "context switches", "server CPU, µs")
 # If this function does nothing, a job inherits the previous job's session. See apps.py.
@@ -50,10 +47,9 @@ RESET_FUNCTION = "worker.connections.job_connections._end_session"
 Measure = Callable[[str], list[float]]
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark, print the table and return the exit code."""
-    options = parse_args(arguments)
-    stop_on_signals()
+    options = parse_args()
     with contextlib.ExitStack() as stack:
         versions = {THIS_VERSION: import_path(ROOT)}
         if options.against:
@@ -63,13 +59,10 @@ def main(arguments: list[str]) -> int:
         elif options.against_no_reset:
             env = {**import_path(ROOT), "BENCHMARK_WITHOUT": RESET_FUNCTION}
             versions = {"no reset": env, **versions}
-        try:
-            measures = {
-                name: stack.enter_context(start_version(env, options))
-                for name, env in versions.items()
-            }
-        except (ServerMissing, ServerFailed) as error:
-            sys.exit(str(error))
+        measures = {
+            name: stack.enter_context(start_version(env, options))
+            for name, env in versions.items()
+        }
         columns = COLUMNS[:-1] if options.db == "sqlite" else COLUMNS
         print_row("job", "version", *columns)
         print_row("---", "---", *["--:"] * len(columns))
@@ -131,13 +124,10 @@ def print_row(*cells: str) -> None:
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("job_cost", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser("job_cost", __doc__, db="postgres", seconds=1.2, turns=5)
     add = parser.add_argument
-    add("--db", choices=DATABASE_KINDS, default="postgres", help="database (postgres)")
     add("--n", type=int, help="jobs in a backlog (depends on the kind)")
-    add("--seconds", type=float, default=1.2, help="time limit of each measure (1.2)")
-    add("--turns", type=int, default=5, help="repetitions of each measure (5)")
     add("--only", nargs="+", choices=KINDS, default=KINDS, help="kinds of job (all)")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--against", help="a commit, or the directory of a checkout, to compare with")
@@ -146,8 +136,8 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
         action="store_true",
         help="compare with a worker that doesn't reset sessions",
     )
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

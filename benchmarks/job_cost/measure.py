@@ -16,11 +16,16 @@ from django.core.management import call_command
 
 import django_leasequeue as leasequeue
 from benchmarks import tasks
+from benchmarks.harness import state
+from benchmarks.harness.workers import (
+    RUNJOBS,
+    WAIT_TIMEOUT_SECONDS,
+    RunningWorkers,
+    run_workers,
+)
 from benchmarks.job_cost.kinds import KINDS
-from benchmarks.limit_speed.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS
 from benchmarks.models import Row
-from benchmarks.speed import state
-from benchmarks.speed.workers import WAIT_TIMEOUT_SECONDS, RunningWorkers, run_workers
+from benchmarks.peers.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS
 from django_leasequeue.models import Job
 
 # Timing starts after this many seconds, or after a tenth of the jobs if that is sooner.
@@ -35,7 +40,7 @@ def measure(
     """Return jobs per second, and per job the worker's µs, its switches and the server's µs."""
     dispatch_backlog(kind, count)
     runs_per_job = KINDS[kind].runs_per_job
-    command = ["django", "runjobs", "--verbosity=0", *KINDS[kind].worker_options]
+    command = [*RUNJOBS, *KINDS[kind].worker_options]
     db_settings = json.loads(os.environ["BENCHMARK_DATABASE"])
     path = {"PYTHONPATH": os.environ["PYTHONPATH"]}
     with run_workers(command, db_settings, extra_env=path) as running:
@@ -52,7 +57,7 @@ def measure(
                 first = released  # The warm-up has used up a tiny backlog.
         wait_for_jobs(running, count * runs_per_job, seconds)
         if running.records.count >= count * runs_per_job:
-            running.wait_for(lambda: not state.has_unfinished_jobs(state.JOB_TABLE))
+            running.wait_for(lambda: not state.has_unfinished_jobs())
         last = Reading(running, server_pid)
     if Row.objects.filter(changes__gt=1).exists():
         raise AssertionError("A job ran twice.")

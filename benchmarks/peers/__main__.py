@@ -3,7 +3,8 @@
 Install benchmarks/peers/requirements.txt into a separate environment; Celery also needs
 redis-server. Systems that aren't installed are skipped with a message. The systems take
 turns at each measure, so that other load on the machine affects them equally. Compare
-figures only within one run. The run fails if a job runs twice.
+figures only within one run. The run fails if a job runs twice. The first of
+--systems is the baseline of the ratios.
 
     real        jobs that update a row with Django's ORM, run by one worker of each system
                 that supports Django, with Django's default settings (CONN_MAX_AGE 0)
@@ -22,50 +23,27 @@ Examples:
 """
 
 import argparse
-import contextlib
 import json
 import os
 import platform
 import re
 import sys
-from collections.abc import Callable
 from itertools import product
 from pathlib import Path
 from typing import Any
 
-from benchmarks.database import temporary_database
-from benchmarks.options import create_parser
-from benchmarks.peers.redis import running_redis
+from benchmarks.harness.program import create_parser, run_program
+from benchmarks.peers.comparison import add_systems_option, compare
 from benchmarks.peers.system import SYSTEM_NAMES, load_system
-from tests.support.databases.server_programs import ServerMissing
-from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     """Run the benchmark, print the table and return the exit code."""
-    options = parse_args(arguments)
+    options = parse_args()
     rows = compare(measure, options)
     if options.json:
         options.json.write_text(json.dumps(rows, indent=1))
     return 0
-
-
-def compare(run: Callable[..., Any], options) -> Any:
-    """Start the servers and return run(DATABASES entry, Redis, installed systems, options)."""
-    stop_on_signals()
-    names = []
-    for name in options.systems:
-        if missing := load_system(name).missing_install_commands():
-            print(f"{name} is skipped: {', '.join(missing)}", file=sys.stderr)
-        else:
-            names.append(name)
-    on_redis = any(load_system(name).uses_redis for name in names)
-    store = running_redis() if on_redis else contextlib.nullcontext()
-    try:
-        with temporary_database("postgres") as db_settings, store as redis:
-            return run(db_settings, redis, names, options)
-    except (ServerMissing, ServerFailed) as error:
-        sys.exit(str(error))
 
 
 def measure(db_settings, redis, names: list[str], options) -> list[dict[str, Any]]:
@@ -98,24 +76,17 @@ def measure(db_settings, redis, names: list[str], options) -> list[dict[str, Any
     return rows
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("peers", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser("peers", __doc__, turns=1, only="")
     add = parser.add_argument
-    add(
-        "--systems",
-        type=lambda text: text.split(","),
-        default=SYSTEM_NAMES,
-        help=f"a subset of {','.join(SYSTEM_NAMES)}; the first is the baseline",
-    )
+    add_systems_option(parser, SYSTEM_NAMES)
     counts = (
         "jobs per measure (some use a multiple); under 300 may leave a process idle"
     )
     add("--n", type=int, default=2000, help=counts)
-    add("--turns", type=int, default=1, help="repetitions of each measure (1)")
-    add("--only", default="", help="only measures whose name matches this regex")
     add("--json", type=Path, help="write all individual results to this file")
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_program(main)

@@ -3,17 +3,16 @@
 The PEER environment variable names the queue system. The process connects, warms up,
 prints READY and waits for a line on stdin. Then it enqueues the jobs and prints the
 elapsed seconds as JSON. For `pick_up` it prints the time at which each call returned
-instead. MEASURE may also be the name of a workload.
+instead. MEASURE may also be the name of a workload, which isn't timed.
 """
 
 import json
 import os
 import sys
-import time
 
-from benchmarks.limit_speed.workloads import PEER_WORKLOADS
+from benchmarks.harness import dispatching
 from benchmarks.peers.system import load_system
-from benchmarks.speed.client import BATCH_SIZE, DISPATCH_INTERVAL_SECONDS, WARM_UP_CALLS
+from benchmarks.peers.workloads import WORKLOADS
 
 
 def main(measure: str, count: int) -> None:
@@ -38,32 +37,19 @@ def main(measure: str, count: int) -> None:
 def run_measure(client, measure: str, count: int) -> None:
     """Warm up, wait for a line on stdin, enqueue the jobs and print the timing as JSON."""
     if measure in ("one", "pick_up"):
-        for number in range(-WARM_UP_CALLS, 0):
-            client.enqueue_one(number)
+        dispatching.warm_up(client.enqueue_one)
     print("READY", flush=True)
     sys.stdin.readline()
-    started = time.perf_counter()
-    if measure == "pick_up":
-        print(json.dumps(_enqueue_at_intervals(client, count)))
-        return
-    if measure in PEER_WORKLOADS:
-        client.enqueue_workload(PEER_WORKLOADS[measure], count)
+    timing = None
+    if measure in WORKLOADS:
+        client.enqueue_workload(WORKLOADS[measure], count)
+    elif measure == "pick_up":
+        timing = dispatching.dispatch_at_intervals(client.enqueue_one, count)
     elif measure == "one":
-        for number in range(count):
-            client.enqueue_one(number)
+        timing = dispatching.time_singly(client.enqueue_one, count)
     else:
-        for start in range(0, count, BATCH_SIZE):
-            client.enqueue_many(range(start, min(start + BATCH_SIZE, count)))
-    print(json.dumps(time.perf_counter() - started))
-
-
-def _enqueue_at_intervals(client, count: int) -> list[tuple[int, int]]:
-    returned = []
-    for number in range(count):
-        client.enqueue_one(number)
-        returned.append((number, time.monotonic_ns()))
-        time.sleep(DISPATCH_INTERVAL_SECONDS)  # Let the worker become idle again.
-    return returned
+        timing = dispatching.time_batches(client.enqueue_many, count)
+    print(json.dumps(timing))
 
 
 if __name__ == "__main__":

@@ -5,8 +5,8 @@ import os
 from asgiref.sync import sync_to_async
 from django.db import connection
 
+from benchmarks.harness.record import record_run, record_start
 from benchmarks.peers.web_service import acall_web_service, call_web_service
-from benchmarks.record import record_run, record_start
 
 
 def work(number: int) -> None:

@@ -1,6 +1,6 @@
 """Compare limits and chains with other queues: `python -m benchmarks.peers.limits`.
 
-One worker of each system runs the workloads of `benchmarks.limit_speed` on PostgreSQL,
+One worker of each system runs the backlogs of workloads.py on PostgreSQL,
 with persistent connections. Each is measured again with PostgreSQL and Redis behind a
 proxy that adds 1.5 ms to every round trip and counts them; the task's own INSERT is
 left out. A cell is empty if the system can't do the same work. The run fails if a job
@@ -16,13 +16,13 @@ import sys
 from collections import defaultdict
 from itertools import product
 
-from benchmarks.limit_speed.workloads import PEER_WORKLOADS, PLACES, Figures
-from benchmarks.options import create_parser
-from benchmarks.peers.__main__ import compare
+from benchmarks.harness.program import create_parser, run_program
+from benchmarks.peers.comparison import add_systems_option, compare
 from benchmarks.peers.measures import SystemBenchmark
 from benchmarks.peers.report import format_versions
 from benchmarks.peers.server import PostgresAdmin
 from benchmarks.peers.system import load_system
+from benchmarks.peers.workloads import PLACES, WORKLOADS, Figures
 
 SYSTEM_NAMES = ("leasequeue", "procrastinate", "dbos", "celery")
 
@@ -31,7 +31,7 @@ def measure(db_settings, redis, names: list[str], options) -> None:
     """Run the selected workloads on each system in rotation, and print a table for each place."""
     server = PostgresAdmin(db_settings)
     benches = [SystemBenchmark(n, load_system(n), server, redis) for n in names]
-    workloads = [name for name in PEER_WORKLOADS if re.search(options.only, name)]
+    workloads = [name for name in WORKLOADS if re.search(options.only, name)]
     places = [options.place] if options.place else PLACES
     results = defaultdict(list)
     turns = range(options.turns)
@@ -61,29 +61,21 @@ def format_cell(workload: str, turns: list[Figures]) -> str:
         unit: statistics.median(turn[unit] for turn in turns) for unit in turns[0]
     }
     rate = medians["jobs/s"]
-    is_chain = PEER_WORKLOADS[workload].is_chain
+    is_chain = WORKLOADS[workload].is_chain
     speed = f"{1000 / rate:.1f} ms" if is_chain else f"{rate:,.0f}/s"
     if "round trips" in medians:
         return f"{speed} ({medians['round trips']:.1f} round trips)"
     return speed
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("peers.limits", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser("peers.limits", __doc__, seconds=2, turns=1, only="")
     add = parser.add_argument
-    add(
-        "--systems",
-        type=lambda text: text.split(","),
-        default=SYSTEM_NAMES,
-        help=f"a subset of {','.join(SYSTEM_NAMES)}",
-    )
+    add_systems_option(parser, SYSTEM_NAMES)
     add("--n", type=int, default=1000, help="jobs in a backlog, or a multiple (1000)")
-    add("--seconds", type=float, default=2, help="time limit of each measure (2)")
-    add("--turns", type=int, default=1, help="repetitions of each measure (1)")
-    add("--only", default="", help="only workloads whose name matches this regex")
     add("--place", choices=PLACES, help="only without, or only with, the proxy")
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
 if __name__ == "__main__":
-    compare(measure, parse_args(sys.argv[1:]))
+    run_program(lambda: compare(measure, parse_args()))

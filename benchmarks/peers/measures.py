@@ -2,25 +2,25 @@
 
 import contextlib
 import json
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from typing import Any
 
-from benchmarks.database import ROOT, environment
-from benchmarks.distance import DelayingProxy, distant_database
-from benchmarks.limit_speed.workloads import (
-    PEER_WORKLOADS,
+from benchmarks.harness.database import ROOT, environment
+from benchmarks.harness.dispatching import MANY_SCALE, MAX_LATENCY_SAMPLES, get_latency
+from benchmarks.harness.distance import DelayingProxy, distant_database
+from benchmarks.harness.workers import RunningWorkers, run_workers
+from benchmarks.peers.redis import Redis
+from benchmarks.peers.server import PostgresAdmin
+from benchmarks.peers.system import System, WorkerCommand
+from benchmarks.peers.workloads import (
+    WORKLOADS,
     Figures,
     time_backlog,
     verify,
 )
-from benchmarks.peers.redis import Redis
-from benchmarks.peers.server import PostgresAdmin
-from benchmarks.peers.system import System, WorkerCommand
-from benchmarks.speed.workers import RunningWorkers, run_workers
 from django_leasequeue import clock
 
 # CONN_MAX_AGE for each "real" measure: Django's default, and persistent connections.
@@ -28,9 +28,6 @@ CONN_MAX_AGES = {"real": 0, "real, kept": None}
 MEASURES = (*CONN_MAX_AGES, "one", "many", "drain 1", "drain 2", "pick-up")
 # A drain is stopped after this many seconds, and its rate so far is reported.
 MAX_DRAIN_SECONDS = 20.0
-# Maximum number of jobs whose pick-up latency is measured.
-MAX_LATENCY_SAMPLES = 100
-MANY_SCALE = 10
 
 
 class SystemBenchmark:
@@ -147,17 +144,14 @@ class SystemBenchmark:
             returned = dict(self._run_client("pick_up", count, before=warm))
             running.wait_for(lambda: returned.keys() <= dict(records.all()).keys())
             started = dict(records.all())
-        waits = sorted(
-            (started[number] - returned[number]) / 1e6 for number in returned
-        )
-        p99 = waits[max(int(len(waits) * 0.99) - 1, 0)]
-        return {"ms": statistics.median(waits), "p99 ms": p99}
+        median, p99 = get_latency(returned, started)
+        return {"ms": median, "p99 ms": p99}
 
     def measure_workload(
         self, name: str, count: int, seconds: float, is_distant: bool
     ) -> Figures | None:
         """Measure a workload with limits or a chain. Return None if the system can't run it."""
-        workload = PEER_WORKLOADS[name]
+        workload = WORKLOADS[name]
         if (command := self.system.worker_for(workload)) is None:
             return None
         # `scale` is about throughput, which doesn't make a chain any faster.

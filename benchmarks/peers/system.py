@@ -9,14 +9,12 @@ from dataclasses import dataclass, field
 from importlib import metadata
 from typing import Any, Protocol
 
-from benchmarks.limit_speed.workloads import Workload
+from benchmarks.peers.workloads import Workload
 
 PACKAGE = "benchmarks.peers.systems"
 # This is the name of both the executable and the Debian package.
 REDIS_PROGRAM = "redis-server"
 SYSTEM_NAMES = (
-    "raw_psycopg",
-    "raw_orm",
     "leasequeue",
     "pgqueuer",
     "oban",

@@ -19,14 +19,15 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any
 
-from benchmarks.limit_speed.workloads import Figures
-from benchmarks.options import create_parser
-from benchmarks.peers.__main__ import compare
+from benchmarks.harness.program import create_parser, run_program
+from benchmarks.harness.workers import RUNJOBS
+from benchmarks.peers.comparison import compare
 from benchmarks.peers.measures import SystemBenchmark
 from benchmarks.peers.report import format_versions
 from benchmarks.peers.server import PostgresAdmin
 from benchmarks.peers.system import WorkerCommand, load_system
 from benchmarks.peers.web_service import RESPONSE_SECONDS, running_web_service
+from benchmarks.peers.workloads import Figures
 
 # In the warm-up, each thread or coroutine runs this many jobs.
 WARM_UP_ROUNDS = 5
@@ -58,7 +59,7 @@ class Setup:
         if self.system == "leasequeue":
             limit = "--async-tasks" if self.kind == "async" else "--threads"
             options = [f"--processes={self.processes}", f"{limit}={each}"]
-            module = ["django", "runjobs", "--verbosity=0", *options]
+            module = [*RUNJOBS, *options]
             return WorkerCommand(module, 1, variables)
         if self.system == "celery":
             app = ["celery", "--app", "benchmarks.peers.systems.celery_tasks", "worker"]
@@ -180,19 +181,16 @@ def format_row(name: str, turns: list[Figures]) -> str:
     return f"| {name} | {' | '.join(cells)} |"
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("peers.waiting", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser("peers.waiting", __doc__, seconds=4, turns=1, only="")
     add = parser.add_argument
-    add("--only", default="", help="only setups whose name matches this regex")
     add("--at-once", type=int, default=200, help="jobs that may run at once (200)")
     add("--processes", type=int, help="processes of every setup (each its own)")
-    add("--seconds", type=float, default=4, help="duration of each measure (4)")
-    add("--turns", type=int, default=1, help="repetitions of each measure (1)")
-    options = parser.parse_args(arguments)
+    options = parser.parse_args()
     options.setups = [name for name in SETUPS if re.search(options.only, name)]
     options.systems = list(dict.fromkeys(SETUPS[n].system for n in options.setups))
     return options
 
 
 if __name__ == "__main__":
-    compare(measure, parse_args(sys.argv[1:]))
+    run_program(lambda: compare(measure, parse_args()))

@@ -21,14 +21,12 @@ from collections import defaultdict
 from pathlib import Path
 from statistics import median
 
-from benchmarks import database
-from benchmarks.options import create_parser
+from benchmarks.harness import database
+from benchmarks.harness.program import create_parser, run_program
 from benchmarks.peers.redis import running_redis
 from benchmarks.peers.system import load_system
 from benchmarks.preload import project
 from benchmarks.preload.measures import PROCESSES, Setup
-from tests.support.databases.server_programs import ServerMissing
-from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 PLAIN, PRELOAD = "runjobs", "runjobs --preload"
 CELERY, CELERY_ALONE = "Celery with beat", "Celery without beat"
@@ -41,10 +39,9 @@ MIB = 2**20
 Samples = dict[tuple[str, str], list[float]]
 
 
-def main(arguments: list[str]) -> None:
+def main() -> None:
     """Run the benchmark and print the tables."""
-    options = parse_args(arguments)
-    stop_on_signals()
+    options = parse_args()
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         project.generate_project(directory, options.modules)
@@ -52,10 +49,7 @@ def main(arguments: list[str]) -> None:
         for name in ("django_leasequeue", "benchmarks"):
             compileall.compile_dir(database.ROOT / name, quiet=1)
         seconds, size = project.measure_import(directory)
-        try:
-            setups = create_setups(stack, options.db, directory)
-        except (ServerMissing, ServerFailed) as error:
-            sys.exit(str(error))
+        setups = create_setups(stack, options.db, directory)
         samples = measure(setups, options)
     print(f"The project's imports take {seconds:.2f} s and {size / 1e6:.0f} MB.\n")
     print_tables(samples)
@@ -121,15 +115,13 @@ def print_tables(samples: Samples) -> None:
         print(f"| {of} | {name} | {ratio:.2f} | {verdict} |")
 
 
-def parse_args(arguments: list[str]) -> argparse.Namespace:
-    parser = create_parser("preload", __doc__)
+def parse_args() -> argparse.Namespace:
+    parser = create_parser("preload", __doc__, db="postgres", turns=3)
     add = parser.add_argument
-    add("--db", choices=database.DATABASE_KINDS, default="postgres")
-    add("--turns", type=int, default=3, help="repetitions of each measure (3)")
     add("--modules", type=int, default=project.MODULES, help="the project's size")
     add("--memory-jobs", type=int, default=400, help="jobs before memory is read (400)")
     add("--cpu-jobs", type=int, default=20, help="jobs whose CPU time is read (20)")
-    options = parser.parse_args(arguments)
+    options = parser.parse_args()
     if min(options.turns, options.modules, options.cpu_jobs) < 1:
         parser.error("--turns, --modules and --cpu-jobs must be at least 1")
     if options.memory_jobs < PROCESSES:
@@ -138,4 +130,4 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    run_program(main)

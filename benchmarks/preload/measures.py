@@ -9,9 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks import database
-from benchmarks.idle import process_tree_cpu_seconds
-from benchmarks.speed.workers import RunningWorkers, run_workers
+from benchmarks.harness import database
+from benchmarks.harness.workers import (
+    RUNJOBS,
+    RunningWorkers,
+    process_tree_cpu_seconds,
+    run_workers,
+)
 
 PROCESSES = 4
 # A worker is idle if it uses at most this many CPU seconds within the interval.
@@ -70,8 +74,8 @@ class Setup:
 
             if self.flags is not None:
                 limit = ["--max-jobs=1"] if one_job_per_child else []
-                options = [f"--processes={PROCESSES}", "--verbosity=0", *limit]
-                yield [start("django", "runjobs", *options, *self.flags)]
+                options = [f"--processes={PROCESSES}", *limit]
+                yield [start(*RUNJOBS, *options, *self.flags)]
                 return
             celery = ["celery", "--app", "benchmarks.preload.tasks"]
             limit = ["--max-tasks-per-child=1"] if one_job_per_child else []

@@ -2,7 +2,7 @@
 
 from celery import Celery
 
-from benchmarks.record import record_start
+from benchmarks.harness.record import record_start
 
 app = Celery("preload")
 app.config_from_object("django.conf:settings", namespace="CELERY")

@@ -2,37 +2,26 @@
 
 Eight scheduler processes share a schedule that fires every second, for a minute, on a
 temporary, durable server. With --kill, a random process is killed with SIGKILL and
-replaced about every two seconds. Prints figures for docs/reference/performance.md, and exits with
+replaced about every two seconds. Prints a row of figures, and exits with
 status 1 if a tick (a scheduled time) has no job or more than one.
 """
 
-import os
-import sys
 import time
 
-import django
-
-from benchmarks import database
-from benchmarks.options import create_parser
+from benchmarks.harness import database
+from benchmarks.harness.program import create_parser, run_program
 from benchmarks.ticking.schedulers import SchedulerProcesses, check_ticks
 from django_leasequeue import clock
-from tests.support.databases import servers
 
 
-def main(arguments=None):
+def main():
     """Run the stress test and return the exit code."""
-    parser = create_parser("ticking", __doc__)
-    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
+    parser = create_parser("ticking", __doc__, db="sqlite", seconds=60)
     parser.add_argument("--processes", type=int, default=8)
-    parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--kill", action="store_true")
-    options = parser.parse_args(arguments)
-    servers.stop_on_signals()
-    with database.temporary_database(options.db) as db_settings:
-        env = database.environment(db_settings)
-        os.environ.update(env)
-        django.setup()
-        return _run(options, env)
+    options = parser.parse_args()
+    with database.django_database(options.db) as db_settings:
+        return _run(options, database.environment(db_settings))
 
 
 def _run(options, env):
@@ -71,4 +60,4 @@ def _run(options, env):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_program(main)

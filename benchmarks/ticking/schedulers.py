@@ -7,7 +7,7 @@ import time
 from datetime import timedelta
 from statistics import median
 
-from benchmarks.database import ROOT
+from benchmarks.harness.database import ROOT
 from django_leasequeue import clock
 
 SECOND = timedelta(seconds=1)

@@ -3,7 +3,6 @@
 Each measurement must produce a figure, and no job may run twice.
 """
 
-import json
 import os
 import re
 import signal
@@ -14,8 +13,8 @@ from contextlib import closing
 import pytest
 from django.conf import settings
 
-from benchmarks.chaos.workers import Worker
-from benchmarks.database import temporary_database
+from benchmarks.harness.database import temporary_database
+from benchmarks.harness.killable import Worker
 from benchmarks.job_cost.kinds import KINDS
 from benchmarks.optimizations import OPTIMIZATIONS
 from benchmarks.peers.system import load_system
@@ -36,25 +35,14 @@ def run_benchmark(benchmark, *options, **variables):
     return result
 
 
-def test_speed_benchmark(tmp_path):
-    figures = tmp_path / "figures.json"
-    # The backlog is large enough for a second process to get some of the jobs.
-    options = ["--n", "20", "--backlog", "3000", "--turns", "1", "--json", figures]
-    # Run only a subset: most backlogs differ only in one column's value, and most
-    # measurements run the same code on every database.
-    only = "real|bare driver|dispatch many|drain, 2|prune"
-    if settings.DATABASE == "postgres":
-        only = "insert|dispatch one|drain|pick-up|paused"
-    elif settings.DATABASE != "sqlite":
-        only = "dispatch many|drain, 2"
-    options += ["--only", only]
-    result = run_benchmark("speed", "--db", settings.DATABASE, *options)
-    results = json.loads(figures.read_text())["results"]
-    assert len(results) == result.stderr.count("1/1 ")
-    for name, (figure,) in results.items():
-        unit = {"pick-up": "ms", "prune": "rows/s"}.get(name.split()[0], "jobs/s")
-        assert figure[unit] > 0
-        assert f"| {name} |" in result.stdout
+def test_speed_benchmark():
+    options = ["--db", settings.DATABASE, "--n=20", "--turns=1"]
+    table = run_benchmark("speed", *options).stdout
+    rates = dict(re.findall(r"\n\| ([\w ]+) \| ([\d,.]+) jobs/s", table))
+    assert list(rates) == ["real jobs", "dispatch one", "dispatch many", "drain"]
+    assert "0.0" not in rates.values()
+    # A job may start before its dispatch has returned.
+    assert re.search(r"\n\| pick-up \| -?[\d,.]+ ms", table), table
 
 
 def test_job_cost_benchmark():
@@ -91,32 +79,6 @@ def test_optimizations_benchmark(name):
     assert float(result.stdout.split("|")[4]) > 0
 
 
-@pytest.mark.slow
-def test_many_workers_benchmark():
-    options = ["--workers=1", "--processes=2", "--seconds=0.5", "--settling=0"]
-    result = run_benchmark("many_workers", "--db", settings.DATABASE, *options)
-    assert re.search(r"\| idle: statements a second \| [1-9]", result.stdout)
-    assert "| 20 jobs a second: processes woken |" in result.stdout
-
-
-@pytest.mark.slow
-def test_limit_speed_benchmark():
-    options = ["--db", settings.DATABASE, "--n", "600", "--seconds", "0.1"]
-    if settings.DATABASE == "sqlite":
-        options += ["--only", "50 keys|link|due in an hour"]
-    else:
-        options += ["--only", "link of", "--place", "far", "--against", ROOT]
-    table = run_benchmark("limit_speed", *options).stdout
-    link = r"\n\| a link of a chain \| this checkout \| [\d,.]+ ms \|"
-    if settings.DATABASE == "sqlite":
-        assert re.search(link, table), table
-        assert re.search(r"\| 50 keys and a rate \| this checkout \| [\d.]+ \(", table)
-    else:
-        # A link can't start before its predecessor's outcome has reached the server.
-        assert float(re.search(link + r" ([\d.]+) \|", table)[1]) >= 1, table
-        assert f"| a link of a chain | {ROOT} |" in table
-
-
 def test_limits_benchmark_with_killed_workers():
     """No key exceeds its concurrency limit and no slot leaks, whichever worker is killed."""
     result = run_benchmark("limits", "--db", settings.DATABASE, "--seconds", "5")
@@ -130,21 +92,6 @@ def test_limits_benchmark_with_killed_workers():
 def test_long_drain_benchmark():
     result = run_benchmark("long_drain", "--db", settings.DATABASE, "--n", "300")
     assert re.search(r"\n\| 300 \| [\d,]+ \| \d+ \|", result.stdout), result.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="Requires a database server")
-def test_held_snapshot_benchmark():
-    result = run_benchmark("held_snapshot", "--db", settings.DATABASE, "--jobs", "100")
-    assert re.search(r"\n\| idle poll( \| \d+){3} \|", result.stdout), result.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="Requires a database server")
-def test_held_snapshot_benchmark_with_limits():
-    arguments = ["--db", settings.DATABASE, "--limits", "--jobs", "100"]
-    result = run_benchmark("held_snapshot", *arguments)
-    assert re.search(r"\n\| one rate( \| [\d,]+){4} \|", result.stdout), result.stdout
 
 
 @pytest.mark.skipif(settings.DATABASE != "postgres", reason="Requires PostgreSQL")
@@ -176,17 +123,15 @@ def test_peers_benchmark():
     result = run_benchmark(
         "peers",
         "--systems",
-        "raw_orm,leasequeue,celery",
+        "leasequeue,celery",
         "--n",
         "20",
         "--only",
         "real|one|drain 1",
     )
-    # Only systems inside a Django project run the "real jobs" measurement, and
-    # measurements that were skipped get no column.
+    # Measurements that were skipped get no column.
     head = "\n| system | real jobs, CONN_MAX_AGE 0 | real jobs, None | dispatch one | drain"
     assert head in result.stdout
-    assert "\n| raw_orm | - | - | " in result.stdout
     assert re.search(r"\n\| leasequeue \| [\d,]+ \(default\) \| \d", result.stdout)
     if commands := load_system("celery").missing_install_commands():
         assert f"celery is skipped: {commands[0]}" in result.stderr
@@ -198,11 +143,10 @@ def test_peers_benchmark():
 )
 @pytest.mark.slow
 def test_peers_limits_benchmark():
-    options = ["--systems", "leasequeue,raw_orm", "--only", "limit 4|step"]
+    options = ["--systems", "leasequeue", "--only", "limit 4|step"]
     options += ["--n", "100", "--seconds", "0.1", "--place", "far"]
     table = run_benchmark("peers.limits", *options).stdout
-    # The cells of raw_orm are empty, because it has neither limits nor steps.
-    rest = r" \([\d.]+ round trips\) \|  \|\n"
+    rest = r" \([\d.]+ round trips\) \|\n"
     assert re.search(r"\| one key of limit 4 \| [\d,]+/s" + rest, table), table
     assert re.search(r"\| a step of one job \| [\d.]+ ms" + rest, table), table
 
@@ -223,19 +167,6 @@ def test_peers_waiting_benchmark():
 
 
 @pytest.mark.skipif(
-    settings.DATABASE != "sqlite",
-    reason="Runs on SQLite only; tests/admin checks each database's query plans",
-)
-def test_admin_benchmark():
-    """Admin pages are timed with a small and a larger number of jobs, and one table shows both."""
-    options = ["--rows", "2000", "--turns", "1", "--only", "failed of a group"]
-    result = run_benchmark("admin", "--db", "sqlite", *options)
-    assert re.search(
-        r"\n\| list: failed of a group \| \d+ \| [\d,]+ \|", result.stdout
-    ), result.stdout
-
-
-@pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="SQLite allows one writer at a time"
 )
 def test_dedup_storm_benchmark():
@@ -252,28 +183,6 @@ def test_dedup_storm_benchmark():
     assert cells[:3] == [settings.DATABASE, "removed", "alone"]
     assert int(cells[4]) >= 10
     assert int(cells[5]) >= 1
-
-
-@pytest.mark.slow
-def test_shares_benchmark():
-    result = run_benchmark(
-        "shares", "--db", settings.DATABASE, "--n=120", "--tenants=30"
-    )
-    assert re.findall(r"^\| (\d+) \|", result.stdout, re.M) == [
-        "1",
-        "12",
-        "1",
-        "3",
-        "10",
-        "1",
-        "30",
-    ]
-
-
-@pytest.mark.slow
-def test_on_call_benchmark():
-    result = run_benchmark("on_call", "--db", settings.DATABASE, "--jobs", "1000")
-    assert len(result.stdout.splitlines()) == 7
 
 
 @pytest.mark.slow

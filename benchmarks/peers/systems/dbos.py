@@ -1,7 +1,7 @@
 """Benchmark adapter for DBOS. Each job is a workflow on a queue."""
 
-from benchmarks.limit_speed.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS, Workload
 from benchmarks.peers.system import System, database_url, one_per_process
+from benchmarks.peers.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS, Workload
 
 QUEUE = "benchmark"
 # The number of workflows that a worker claims, including those that wait for a thread.

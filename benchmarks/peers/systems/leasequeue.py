@@ -1,5 +1,6 @@
 """Benchmark adapter for this checkout of django_leasequeue."""
 
+from benchmarks.harness.workers import RUNJOBS
 from benchmarks.peers.system import System, WorkerCommand
 
 TASKS = "benchmarks.peers.systems.leasequeue_tasks"
@@ -21,7 +22,7 @@ class Client:
     def enqueue_workload(self, workload, count):
         from django.core.management import call_command
 
-        from benchmarks.limit_speed.specs import build_specs
+        from benchmarks.peers.specs import build_specs
         from benchmarks.peers.systems.leasequeue_tasks import insert, insert_in_steps
 
         # Limits, dependencies and steps have tables of their own.
@@ -34,7 +35,7 @@ class Client:
 
 def runjobs(*options: str):
     def start(processes: int) -> WorkerCommand:
-        command = ["django", "runjobs", "--verbosity=0", f"--processes={processes}"]
+        command = [*RUNJOBS, f"--processes={processes}"]
         return WorkerCommand([*command, *options])
 
     return start

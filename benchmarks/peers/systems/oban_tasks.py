@@ -2,7 +2,7 @@
 
 from oban import worker
 
-from benchmarks.record import record_start
+from benchmarks.harness.record import record_start
 
 
 @worker(queue="default")

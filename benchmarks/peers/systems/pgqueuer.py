@@ -9,9 +9,9 @@ import os
 import sys
 from contextlib import asynccontextmanager
 
+from benchmarks.harness.record import record_start
 from benchmarks.peers.loops import AsyncClientBase
 from benchmarks.peers.system import System, database_url, one_per_process
-from benchmarks.record import record_start
 
 MODULE = "benchmarks.peers.systems.pgqueuer"
 

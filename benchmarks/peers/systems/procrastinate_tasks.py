@@ -4,8 +4,8 @@ import os
 
 from procrastinate.contrib.django import app
 
+from benchmarks.harness.record import record_start
 from benchmarks.peers.job import insert_row, wait_in_event_loop, work
-from benchmarks.record import record_start
 
 if "IN_THREAD" in os.environ:
 

@@ -195,7 +195,7 @@ class PartialUnique(models.UniqueConstraint):
 # PostgreSQL storage parameters for the job table. Each row is usually updated twice:
 # when the job is claimed and when it finishes. The fillfactor leaves room in each page
 # for these two row versions. An update that stays in its page writes a third less WAL,
-# and the space of the old version is reused sooner. See docs/reference/performance.md for
+# and the space of the old version is reused sooner. See benchmarks/README.md for
 # measurements.
 STORAGE_PARAMETERS = {"fillfactor": 50}
 
@@ -222,7 +222,7 @@ def reset_storage_parameters_sql(
 # Autovacuum normally waits until a fifth of a table's rows are dead. Every poll reads
 # past their index entries, and they are many in a table that keeps millions of jobs. A
 # lower value than this gains nothing, because VACUUM leaves the indexes alone until about
-# 2% of a table's pages have dead rows. See docs/reference/performance.md for measurements.
+# 2% of a table's pages have dead rows. See benchmarks/README.md for measurements.
 _SCALE_FACTOR_NAME, _SCALE_FACTOR = "autovacuum_vacuum_scale_factor", 0.02
 
 # Only the table's owner may change it, and tuning isn't worth failing a deploy.

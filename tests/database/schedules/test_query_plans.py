@@ -5,7 +5,6 @@ import contextlib
 import pytest
 from django.db import connection
 
-from benchmarks.ticking.schedule import copy_schedule
 from django_leasequeue import Dedup, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
@@ -28,6 +27,27 @@ from tests.support.scheduling import (
 
 pytestmark = pytest.mark.django_db(transaction=True)
 DUE = INTERVAL + HALF_INTERVAL
+
+
+def copy_schedule(schedule, count):
+    """Insert `count` copies of a schedule, named "NAME:0" and so on, in one statement."""
+    fields = [
+        field for field in Schedule._meta.fields if field.name not in ("id", "name")
+    ]
+    columns = ", ".join(connection.ops.quote_name(field.column) for field in fields)
+    digits = " UNION ALL ".join(f"SELECT {digit} AS n" for digit in range(10))
+    places = range(len(str(count)))
+    tables = ", ".join(f"({digits}) d{place}" for place in places)
+    number = " + ".join(f"d{place}.n * {10**place}" for place in places)
+    name = f"CONCAT(name, ':', {number})"
+    if connection.vendor == "sqlite":
+        name = f"name || ':' || ({number})"
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"INSERT INTO leasequeue_schedule (name, {columns}) SELECT {name}, {columns} "
+            f"FROM leasequeue_schedule, {tables} WHERE id = %s AND {number} < %s",
+            [schedule.pk, count],
+        )
 
 
 @pytest.fixture

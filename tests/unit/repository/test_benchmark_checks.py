@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.distance import DELAY_SECONDS, DelayingProxy
-from benchmarks.limit_speed.workloads import Workload, verify
+from benchmarks.harness.distance import DELAY_SECONDS, DelayingProxy
+from benchmarks.peers.workloads import Workload, verify
 
 
 def verify_runs(workload, runs, inserted=None):

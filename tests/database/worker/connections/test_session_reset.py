@@ -20,7 +20,7 @@ from django.db import (
 from django.db.backends.signals import connection_created
 from django.db.models.expressions import RawSQL
 
-from benchmarks.distance import distant_database
+from benchmarks.harness.distance import distant_database
 from django_leasequeue.db.derived_connections import open_derived_connection
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.worker.connections import session_reset, sessions

@@ -2,24 +2,18 @@
 
 from django.db import connection
 
-from benchmarks.floors import TABLE
-from django_leasequeue.models import Job, Queue
+from django_leasequeue.models import Job
 
 JOB_TABLE = Job._meta.db_table
-_UNFINISHED = {
-    JOB_TABLE: f"SELECT 1 FROM {JOB_TABLE} WHERE status IN ('pending', 'running') LIMIT 1",
-    TABLE: f"SELECT 1 FROM {TABLE} WHERE status <> 2 LIMIT 1",
-}
+_UNFINISHED_SQL = (
+    f"SELECT 1 FROM {JOB_TABLE} WHERE status IN ('pending', 'running') LIMIT 1"
+)
 
 
-def empty_tables() -> None:
-    """Delete all jobs, including the baseline's, and all queue pauses."""
-    for table in _UNFINISHED:
-        if connection.vendor == "sqlite":
-            fetch(f"DELETE FROM {table}")
-        else:
-            fetch(f"TRUNCATE TABLE {table}")
-    Queue.objects.all().delete()
+def delete_jobs() -> None:
+    """Empty the job table."""
+    command = "DELETE FROM" if connection.vendor == "sqlite" else "TRUNCATE TABLE"
+    fetch(f"{command} {JOB_TABLE}")
 
 
 def analyze(table: str) -> None:
@@ -28,9 +22,9 @@ def analyze(table: str) -> None:
     fetch(f"{command} {table}")
 
 
-def has_unfinished_jobs(table: str) -> bool:
-    """Return whether the table contains an unfinished job."""
-    return bool(fetch(_UNFINISHED[table]))
+def has_unfinished_jobs() -> bool:
+    """Return whether the job table contains an unfinished job."""
+    return bool(fetch(_UNFINISHED_SQL))
 
 
 def read_counters() -> dict[str, float]:

@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import django
+
 from tests.support.databases import servers
 from tests.support.runner import system_packages
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 DATABASE_KINDS = ("sqlite", "postgres", "mariadb", "mysql")
 ENGINES = {
     "sqlite": "django.db.backends.sqlite3",
@@ -62,6 +64,20 @@ def temporary_database_and_server(
             create_database(kind, db_settings)
         migrate(db_settings, **extra)
         yield db_settings, server
+
+
+@contextlib.contextmanager
+def django_database(kind: str, **extra: str) -> Iterator[dict[str, Any]]:
+    """Like `temporary_database()`, but also call `setup_django()`."""
+    with temporary_database(kind) as db_settings:
+        setup_django(db_settings, **extra)
+        yield db_settings
+
+
+def setup_django(db_settings: dict[str, Any], **extra: str) -> None:
+    """Set up Django in this process, once. `extra` holds environment variables."""
+    os.environ.update(environment(db_settings, **extra))
+    django.setup()
 
 
 def migrate(db_settings: dict[str, Any], **extra: str) -> None:

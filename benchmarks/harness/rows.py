@@ -18,13 +18,10 @@ WHERE a.d <= {steps} AND 1000 * a.d + b.d < {rows}
 """
 
 
-def insert_jobs(
-    count: int, first: int = 0, sql: dict[str, str] | None = None, **values: Any
-):
-    """Insert `count` no-op jobs, numbered consecutively from `first`.
+def insert_jobs(count: int, **values: Any) -> None:
+    """Insert `count` no-op jobs, numbered from 0.
 
-    The jobs are pending and due, unless `values` overrides those fields. `sql` maps
-    field names to SQL expressions, which can use the job's number `n`.
+    The jobs are pending and due, unless `values` overrides those fields.
     """
     now = datetime.now(UTC)
     defaults = {"task": "noop", "queue": "default", "run_at": now, "created_at": now}
@@ -32,7 +29,7 @@ def insert_jobs(
     number = (
         "CONCAT('[', n, ']')" if connection.vendor == "mysql" else "'[' || n || ']'"
     )
-    expressions = {"args": number, **(sql or {})}
+    expressions = {"args": number}
     quote = connection.ops.quote_name
     fields = [field for field in Job._meta.concrete_fields if not field.primary_key]
     columns = ", ".join(quote(field.column) for field in fields)
@@ -40,8 +37,8 @@ def insert_jobs(
         expressions.get(field.name, f"sample.{quote(field.column)}") for field in fields
     )
     with connection.cursor() as cursor:
-        for start in range(first, first + count, MAX_ROWS_PER_INSERT):
-            rows = min(MAX_ROWS_PER_INSERT, first + count - start)
+        for start in range(0, count, MAX_ROWS_PER_INSERT):
+            rows = min(MAX_ROWS_PER_INSERT, count - start)
             numbers = _NUMBERS_SQL.format(
                 first=start, steps=(rows - 1) // 1000, rows=rows
             )

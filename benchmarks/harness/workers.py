@@ -7,14 +7,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from benchmarks.database import ROOT, environment
-from benchmarks.record import StartRecords
+from benchmarks.harness.database import ROOT, environment
+from benchmarks.harness.record import StartRecords
 from django_leasequeue import clock
 
+RUNJOBS = ["django", "runjobs", "--verbosity=0"]
 # Seconds before a wait times out. This is generous, because the machine may be busy.
 WAIT_TIMEOUT_SECONDS = 300.0
 _STOP_TIMEOUT_SECONDS = 30.0
@@ -96,12 +97,10 @@ def run_workers(
     db_settings: dict[str, Any],
     count: int = 1,
     extra_env: dict[str, str] | None = None,
-    own_arguments: Sequence[str] = (),
 ) -> Iterator[RunningWorkers]:
     """Start `count` processes of a module on the given database, and stop them on exit.
 
-    `extra_env` holds additional environment variables. `own_arguments` holds an
-    additional argument for each process.
+    `extra_env` holds additional environment variables.
     """
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -112,26 +111,41 @@ def run_workers(
         try:
             with (directory / "log").open("wb") as log:
                 processes += [
-                    subprocess.Popen(
-                        [
-                            sys.executable,
-                            "-m",
-                            *module,
-                            *own_arguments[index : index + 1],
-                        ],
-                        cwd=ROOT,
-                        env=variables,
-                        stdin=subprocess.DEVNULL,
-                        stdout=log,
-                        stderr=log,
-                        start_new_session=True,
-                    )
-                    for index in range(count)
+                    start_process(module, variables, log) for _ in range(count)
                 ]
             yield RunningWorkers(directory, processes)
         finally:
             for process in processes:
                 _stop(process)
+
+
+def start_process(
+    module: list[str], variables: dict[str, str], log: BinaryIO
+) -> subprocess.Popen:
+    """Run `python -m` with the `module` arguments, in a process group of its own."""
+    return subprocess.Popen(
+        [sys.executable, "-m", *module],
+        cwd=ROOT,
+        env=variables,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        start_new_session=True,
+    )
+
+
+def process_tree_cpu_seconds(root: int) -> float:
+    """Return the CPU time of a process and its descendants, including those that have exited."""
+    parents, ticks = {}, {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            fields = stat.read_text().rpartition(")")[2].split()
+            pid = int(stat.parent.name)
+            parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
+    tree = {root}
+    while children := {pid for pid, parent in parents.items() if parent in tree} - tree:
+        tree |= children
+    return sum(ticks.get(pid, 0) for pid in tree) / os.sysconf("SC_CLK_TCK")
 
 
 def _stop(process: subprocess.Popen) -> None:

@@ -1,6 +1,6 @@
 """The backlogs of limited and chained jobs, and how they are timed and verified.
 
-`benchmarks.peers` gives the same backlogs to other queues, so nothing here needs Django.
+Every queue gets the same backlogs, so nothing here needs Django.
 """
 
 import time
@@ -8,16 +8,14 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks.distance import DelayingProxy
-from benchmarks.record import StartRecords
-from benchmarks.speed.workers import RunningWorkers
+from benchmarks.harness.distance import DelayingProxy
+from benchmarks.harness.record import StartRecords
+from benchmarks.harness.workers import RunningWorkers
 
 # No run comes close to this rate, so the figures show the cost of counting alone.
 RATE_LIMIT, RATE_PERIOD_SECONDS = 100_000, 60
 # Timing starts after this many seconds, or after a tenth of the jobs if that is sooner.
 WARM_UP_SECONDS = 0.5
-# A chain has this many times fewer jobs than the other backlogs.
-CHAIN_DIVISOR = 10
 # The task's INSERT, which is left out of the round trips.
 TASK_ROUND_TRIPS = 1
 # The heading for each place of the server: direct, and behind the proxy.
@@ -32,14 +30,12 @@ class Workload:
     """A backlog of jobs that each insert a row.
 
     The jobs take turns among `keys` concurrency keys, which each have this `limit`.
-    With `has_second_key`, all jobs also share another key of that limit.
     With `as_steps`, the links of a chain are the steps of a single job.
     """
 
     keys: int = 0
     limit: int = 1
     has_rate: bool = False
-    has_second_key: bool = False
     is_chain: bool = False
     as_steps: bool = False
 
@@ -47,26 +43,16 @@ class Workload:
         """Return the concurrency key of the job with this number."""
         return f"key {number % self.keys}"
 
-    def size(self, count: int) -> int:
-        """Return the number of jobs in this backlog, if a plain one has `count`."""
-        return max(count // CHAIN_DIVISOR, 10) if self.is_chain else count
 
-
-PLAIN = "plain jobs"
 WORKLOADS = {
-    PLAIN: Workload(),
+    "plain jobs": Workload(),
     "200 keys of limit 1": Workload(keys=200),
     "one key of limit 4": Workload(keys=1, limit=4),
     "one key of limit 1": Workload(keys=1),
     "a rate that has room": Workload(has_rate=True),
     "50 keys and a rate": Workload(keys=50, has_rate=True),
     "one key of limit 1 and a rate": Workload(keys=1, has_rate=True),
-    "two keys": Workload(keys=1, has_second_key=True),
     "a link of a chain": Workload(is_chain=True),
-}
-PEER_WORKLOADS = {
-    # The adapters of the other queues give a job at most one key.
-    **{name: load for name, load in WORKLOADS.items() if not load.has_second_key},
     # Steps are the usual way to write a sequence in DBOS, so they are compared as well.
     "a step of one job": Workload(is_chain=True, as_steps=True),
 }

@@ -1,4 +1,4 @@
-"""Starts, kills and stops the worker processes of a chaos run."""
+"""Starts, kills and stops the worker processes of a stress test."""
 
 import contextlib
 import json
@@ -6,11 +6,11 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
-from benchmarks.database import ROOT, environment
+from benchmarks.harness.database import environment
+from benchmarks.harness.workers import start_process
 from django_leasequeue import clock
 from tests.support.databases.proxy import Proxy
 
@@ -51,20 +51,12 @@ class Worker:
         self.start()
 
     def start(self):
-        command = [sys.executable, "-m", "django", "runjobs"]
+        command = ["django", "runjobs", "--processes=2", "--threads=4"]
         if self.preload:
             command.append("--preload")
         with self._log.open("ab") as log:
             self._log_offset = log.tell()
-            self.process = subprocess.Popen(
-                [*command, "--processes=2", "--threads=4"],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                cwd=ROOT,
-                env=self._environment,
-                start_new_session=True,
-            )
+            self.process = start_process(command, self._environment, log)
         self._process_groups.append(self.process.pid)
         self.restart_at = None
 

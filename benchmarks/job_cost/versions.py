@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from benchmarks.database import ROOT
+from benchmarks.harness.database import ROOT
 
 THIS_VERSION = "this checkout"
 

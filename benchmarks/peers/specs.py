@@ -1,6 +1,6 @@
 """Turns a workload into jobs of this queue."""
 
-from benchmarks.limit_speed.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS, Workload
+from benchmarks.peers.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS, Workload
 from django_leasequeue import Concurrency, Rate, chain
 
 
@@ -8,9 +8,8 @@ def build_specs(task, workload: Workload, count: int) -> list:
     """Return the specs of `count` jobs of the task, numbered from 0."""
     if workload.has_rate:
         task = task.using(rate=Rate("api", RATE_LIMIT, per=RATE_PERIOD_SECONDS))
-    shared = [Concurrency("second", workload.limit)] if workload.has_second_key else []
     tasks = [
-        task.using(concurrency=[Concurrency(workload.key(n), workload.limit), *shared])
+        task.using(concurrency=[Concurrency(workload.key(n), workload.limit)])
         for n in range(workload.keys)
     ] or [task]
     specs = [tasks[number % len(tasks)].spec(number) for number in range(count)]

@@ -1,1 +1,0 @@
-"""Benchmark of each admin page with a million jobs, compared with a thousand jobs."""
