@@ -47,3 +47,9 @@ def test_source_names_pages_that_exist():
         if is_broken(link, ROOT / "README.md")
     ]
     assert broken == []
+
+
+@pytest.mark.parametrize("folder", ["guide", "reference", "internals"])
+def test_index_links_to_every_page_of_its_folder(folder):
+    pages = {page.name for page in (DOCS / folder).glob("*.md")}
+    assert pages - set(list_links(DOCS / folder / "index.md")) == {"index.md"}
