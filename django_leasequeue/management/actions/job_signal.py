@@ -37,7 +37,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--refuse-late",
         action="store_true",
-        help="Refuse the signal if its wait has timed out. Default: keep it for the next wait.",
+        help="Refuse the signal if its wait has raised SignalTimeout. "
+        "Default: keep it for the next wait.",
     )
 
 

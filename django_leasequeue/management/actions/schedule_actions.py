@@ -105,7 +105,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="list: maximum number of schedules. Default: all.",
     )
     add("--task", help="put: the name of the task.")
-    add("--cron", metavar="LINE", help="put: a cron line, such as '0 7 * * MON'.")
+    add("--cron", metavar="LINE", help="put: a cron line, such as `0 7 * * MON`.")
     add(
         "--every",
         type=parse_duration_argument,

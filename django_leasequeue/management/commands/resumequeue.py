@@ -13,7 +13,8 @@ class Command(QueueCommand):
 
     help = (
         "Resumes a paused queue and wakes idle workers. Exits with 0 if the queue is now "
-        "active (or already was), otherwise with 1."
+        "active (or already was), otherwise with 1. --all ends only the pause of all "
+        "queues, so queues that were paused by name stay paused."
     )
 
     def pause_or_resume_queue(
