@@ -399,17 +399,18 @@ def _is_confirmed_connection_loss(
 ) -> bool:
     """Return whether the error means that the connection is really lost.
 
-    psycopg raises the same error for a lost connection as for a statement that it can't
-    send. So this also checks that the connection is closed.
+    psycopg raises the same classes of errors for a closed cursor, and for a statement that
+    it can't send, such as one with more than 65,535 parameters.
     """
     if not is_connection_lost(error, connection):
         return False
     if _sqlstate(error) or connection.vendor != "postgresql":
         return True
-    # A statement that psycopg can't send, such as one with more than 65,535 parameters,
-    # raises the same error as a lost connection. So check that the connection is really
-    # closed.
-    return connection.connection is None or bool(connection.connection.closed)
+    if connection.connection is None or connection.connection.closed:
+        return True
+    # An open connection may be a new one, because atomic() reconnects if its rollback fails.
+    is_unsent = str(error).startswith("sending ")  # as in "sending query failed: …"
+    return isinstance(error, OperationalError) and not is_unsent
 
 
 def _iter_chained_database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:

@@ -135,6 +135,28 @@ def test_run_interrupted_by_outage_is_repeated_without_using_an_attempt(
     stop_worker(process)
 
 
+def test_transaction_that_loses_its_connection_uses_no_attempt(
+    start_proxied_worker, announcement
+):
+    """The server stays reachable, so atomic() has reconnected by the time the task fails."""
+    jobs = [
+        worker_tasks.write_in_a_transaction.spec(announcement.path),
+        worker_tasks.write_in_an_atomic_step.spec(announcement.path),
+        worker_tasks.write_atomically.spec(announcement.path),
+    ]
+    Job.objects.dispatch_many(jobs)
+    process, proxy = start_proxied_worker()
+    names = sorted(announcement.wait().split()[-1] for _ in jobs)
+    proxy.cut()
+    announcement.release(2 * len(jobs))
+    eventually(lambda: not Job.objects.filter(finished_at=None).exists())
+    endings = set(Job.objects.values_list("status", "attempts"))
+    assert endings == {(Status.SUCCEEDED, 1)}
+    assert min(Job.objects.values_list("claims", flat=True)) > 1
+    assert sorted(Effect.objects.values_list("name", flat=True)) == names
+    stop_worker(process)
+
+
 @pytest.mark.parametrize("failure_mode", ["refuse", "cut"])
 def test_worker_and_running_job_survive_an_outage(
     start_proxied_worker, announcement, failure_mode

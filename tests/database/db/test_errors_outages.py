@@ -55,3 +55,16 @@ def test_task_own_database_error_is_not_outage():
         Error("server closed the connection unexpectedly"),
     ):
         assert not db.is_caused_by_outage(error, "default")
+
+
+def test_statement_that_psycopg_cannot_send_is_not_outage():
+    if connection.Database.__name__ != "psycopg":
+        pytest.skip("Only psycopg 3 binds parameters on the server")
+    values = [0] * 65_536
+    sql = f"SELECT 1 IN ({', '.join(['%s'] * len(values))})"
+    with new_connection() as other:
+        options = other.settings_dict["OPTIONS"]
+        other.settings_dict["OPTIONS"] = {**options, "server_side_binding": True}
+        error = capture_error(other.cursor().execute, sql, values)
+        assert db.is_connection_lost(error, other)
+        assert not db.is_caused_by_outage(error, "default")

@@ -365,6 +365,17 @@ def write_in_a_step(context, path):
 
 
 @task
+def write_in_a_transaction(path):
+    with transaction.atomic():
+        _write_when_released(path, "transaction")
+
+
+@task(takes_context=True)
+def write_in_an_atomic_step(context, path):
+    context.atomic_step("write", _write_when_released, path, "step")
+
+
+@task
 def hold_gil(path):
     """Announce '<pid> started', then hold the GIL so that no other thread can run."""
     _append_line(path, f"{os.getpid()} started")
