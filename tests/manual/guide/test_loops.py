@@ -42,6 +42,7 @@ def test_each_seller_is_charged_or_invoiced_once(page, interrupt):
     job.refresh_from_db()
     assert "the sellers [1, 4]" in str(job.errors)
     assert job.progress == {"done": 4, "total": 4, "text": "sellers"}
+    assert job.result == {"total": 75}
 
 
 @pytest.mark.usefixtures("needs_no_guess")
@@ -59,7 +60,7 @@ def test_job_without_attempts_left_can_be_continued(page):
 def test_failed_row_is_visited_despite_the_filter(page, checks, tried):
     edit(page, ".all()", ".exclude(plan='')")
     if checks:
-        edit(page, "key = ", "if not seller.plan: continue\n        key = ")
+        edit(page, " try:", " if not seller.plan: continue\n        try:")
     start_billing(page, [OSError, "ch", "ch"])
     run_jobs()
     page.shop.models.Seller.objects.update(plan="")
@@ -90,3 +91,11 @@ def test_only_a_step_inside_except_prevents_the_retry(page, statement, tried):
     with simulate_shutdown(after="sellers"):
         run_jobs(through=900)
     assert list_tried_sellers(page) == tried
+
+
+def test_flag_in_except_does_not_settle_a_decline(page):
+    invoice = 'context.step(f"invoice:{seller.pk}", payments.send_invoice, seller.pk)'
+    edit(page, invoice, "paid = False")
+    start_billing(page, [page.shop.payments.Declined, OSError, "ch", "ch"])
+    run_jobs(through=900)
+    assert list_tried_sellers(page) == [1, 2, 1, 2]
