@@ -268,7 +268,7 @@ DJANGO_SPECIFIC_TESTS = _test_paths(
     "private_api/framework",
     "private_api/querysets",
     "private_api/transactions",
-) + _test_paths("manual", "backend")
+) + _test_paths("manual", "guide/django_tasks", "reference/backend")
 # Tests that depend on the Python version: signals, child processes, interrupting a
 # task, the sqlite3 driver, and the first commands in the README.
 PYTHON_SPECIFIC_TESTS = [
