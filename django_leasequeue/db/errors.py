@@ -358,6 +358,8 @@ def _is_forced_rollback(error: BaseException) -> bool:
 
 # The drivers' connection parameters that identify a database server.
 _SERVER_ADDRESS_PARAMS = ("host", "port", "service", "unix_socket", "read_default_file")
+# How psycopg 3 reports a broken socket. Unlike libpq's part of a message, these aren't translated.
+_PSYCOPG_BROKEN_SOCKET_MESSAGES = ("consuming input failed", "connection socket closed")
 
 
 def is_caused_by_outage(error: BaseException, using: str) -> bool:
@@ -409,8 +411,10 @@ def _is_confirmed_connection_loss(
     if connection.connection is None or connection.connection.closed:
         return True
     # An open connection may be a new one, because atomic() reconnects if its rollback fails.
-    is_unsent = str(error).startswith("sending ")  # as in "sending query failed: …"
-    return isinstance(error, OperationalError) and not is_unsent
+    if hasattr(error.__cause__, "pgcode"):
+        # Without a code, psycopg2 raises this class only for a broken connection.
+        return isinstance(error, OperationalError)
+    return str(error).startswith(_PSYCOPG_BROKEN_SOCKET_MESSAGES)
 
 
 def _iter_chained_database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:

@@ -68,3 +68,14 @@ def test_statement_that_psycopg_cannot_send_is_not_outage():
         error = capture_error(other.cursor().execute, sql, values)
         assert db.is_connection_lost(error, other)
         assert not db.is_caused_by_outage(error, "default")
+
+
+def test_cursor_of_a_connection_that_the_task_closed_is_not_outage():
+    if connection.vendor != "postgresql":
+        pytest.skip("Only PostgreSQL's drivers tell this from a lost connection")
+    with new_connection() as other:
+        cursor = other.cursor()
+        other.close()
+        other.connect()
+        error = capture_error(cursor.execute, "SELECT 1")
+        assert not db.is_caused_by_outage(error, "default")
