@@ -7,6 +7,7 @@ import pytest
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.admin.pages import JOBS
+from tests.manual.shop import append_to_module
 
 
 @pytest.fixture
@@ -65,3 +66,13 @@ def test_report_is_sent_without_sellers(page, mailoutbox):
     page.shop.tasks.rebuild_index("index:1")
     run_jobs()
     assert [mail.body for mail in mailoutbox] == ["Indexed 0 products."]
+
+
+def test_job_that_dispatches_a_workflow_is_not_part_of_it(page):
+    page.blocks("")[0].run()
+    append_to_module("tasks", "@task\ndef start(): rebuild_index('index:1')\n")
+    page.shop.search.update.side_effect = OSError
+    job, _ = page.shop.tasks.start.dispatch()
+    run_jobs(through=60, raises=False)
+    assert not job.resume().retried
+    assert Job.objects.group("index:1").resume().retried == {2, 4}
