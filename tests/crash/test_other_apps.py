@@ -27,7 +27,6 @@ def environment(request, tmp_path):
     with scratch_database(migrated=False) as alias:
         name = connections[alias].settings_dict["NAME"]
         yield {
-            **worker_environment(),
             "DJANGO_SETTINGS_MODULE": "tests.other_apps.settings",
             "LEASEQUEUE_TEST_NAMES": json.dumps({"default": name}),
             "LEASEQUEUE_TEST_CACHE": request.param,
@@ -41,7 +40,7 @@ def run_steps(environment, *steps, module="tests.other_apps"):
         capture_output=True,
         text=True,
         cwd=ROOT,
-        env=environment,
+        env=worker_environment() | environment,
         timeout=4 * DEADLINE,
     )
     assert result.returncode == 0, result.stderr
@@ -66,7 +65,6 @@ def test_admin_with_unfold_and_djangoql():
     with scratch_database(migrated=False) as alias:
         names = json.dumps({"default": connections[alias].settings_dict["NAME"]})
         environment = {
-            **worker_environment(),
             "DJANGO_SETTINGS_MODULE": "tests.other_apps.admin_settings",
             "LEASEQUEUE_TEST_NAMES": names,
         }

@@ -15,7 +15,7 @@ DEBUG = True
 ALLOWED_HOSTS = ["testserver"]
 INTERNAL_IPS = ["127.0.0.1"]
 ROOT_URLCONF = "tests.other_apps.urls"
-LEASEQUEUE = {"TASK_MODULES": ["tests.support.tour"]}
+LEASEQUEUE = {**usual.LEASEQUEUE, "TASK_MODULES": ["tests.support.tour"]}
 HAS_PGHISTORY = usual.DATABASE == "postgres"
 
 INSTALLED_APPS = [
