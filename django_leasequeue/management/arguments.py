@@ -53,7 +53,7 @@ class StrictOptionsCommand(BaseCommand):
 class SubcommandParser(CommandParser):
     """The parser of a subcommand, which also accepts Django's options, such as --settings."""
 
-    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         # Parse Django's options separately, so that --t still abbreviates --task. They have
         # no defaults here, which would replace the values given before the subcommand.
         common = CommandParser(

@@ -118,6 +118,8 @@ def get_sent_task_name(schedule: Schedule) -> str | None:
     """Return the task that a schedule of send_periodic_task() sends, or None if unknown."""
     definition = schedule.kwargs.get("stored")
     definition = definition or get_definitions(conf.get_app()).get(schedule.name)
+    if definition is None:
+        return None
     if isinstance(definition, ScheduleEntry):  # Beat's own entries aren't dictionaries.
         return definition.task
     return definition.get("task") if isinstance(definition, dict) else None

@@ -113,7 +113,8 @@ def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> _Wait | N
     if definition := beat.get_definitions(app).get(schedule.name):
         rule = beat.make_entry(app, schedule.name, definition).schedule
         fingerprint, now = times.get_fingerprint(rule), tick.at.timestamp()
-        wait = _Wait(*Record.objects.get_value(_get_wait_key(schedule)) or (0, "", 0))
+        stored = Record.objects.get_value(_get_wait_key(schedule))
+        wait = _Wait(*stored) if stored else _Wait(0, "", 0)
         # Resuming or changing the schedule ends the wait.
         is_current = wait[:2] == (last_run_at.timestamp(), fingerprint)
         if not is_current or now >= wait.run_at + wait.seconds:
