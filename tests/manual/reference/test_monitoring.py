@@ -24,14 +24,17 @@ def test_filter_masks_the_stored_records(manual, settings, monkeypatch):
         logging.getLogger("payments").info("Declined: %s", "4242" * 4)
         raise ValueError
 
-    manual("reference/monitoring.md").run("Filter the stored records")
+    [block] = manual("reference/monitoring.md").blocks("Filter the stored records")
+    # Don't override LOGGING, which Django would apply before the patches below.
+    exec(block.code, names := {})
+    settings.LEASEQUEUE = names["LEASEQUEUE"]
     monkeypatch.setattr(JobLogHandler, "is_in_use", False)
     monkeypatch.setattr(logging.root, "handlers", [])
     level = logging.root.level
     try:
         # dictConfig() would close the handlers of the other tests.
         with mock.patch("logging.config._clearExistingHandlers"):
-            logging.config.dictConfig(settings.LOGGING)
+            logging.config.dictConfig(names["LOGGING"])
         [record] = run(charge).error["log"]
     finally:
         logging.root.setLevel(level)
