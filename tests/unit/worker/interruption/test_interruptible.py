@@ -41,8 +41,15 @@ def run_with(context, task, **options):
 
 
 def await_interrupt(context=None, *classes):
-    for exception_class in classes:
-        threading.Thread(target=context.interrupt, args=[exception_class]).start()
+    def interrupt():
+        with starting:
+            for exception_class in classes:
+                context.interrupt(exception_class)
+
+    # Thread.start() turns an exception that arrives inside it into a KeyError.
+    starting = threading.Lock()
+    with starting:
+        threading.Thread(target=interrupt).start()
     eventually(lambda: False)
 
 
