@@ -48,8 +48,9 @@ def await_interrupt(context=None, *classes):
 
     # Thread.start() turns an exception that arrives inside it into a KeyError.
     starting = threading.Lock()
-    with starting:
-        threading.Thread(target=interrupt).start()
+    if classes:
+        with starting:
+            threading.Thread(target=interrupt).start()
     eventually(lambda: False)
 
 
