@@ -224,7 +224,9 @@ def test_demo(windows, clone):
 
 def test_ctrl_c_ends_the_demo_and_its_worker(windows, clone):
     with windows.start(SYSTEM_PYTHON, "-m", "example_project", cwd=clone) as demo:
-        windows.wait_for("$ manage.py runjobs --queues wholesale")
+        # Wait until the worker runs. A virtual environment's python.exe is a launcher,
+        # which leaves a suspended process if it is terminated while it starts Python.
+        windows.wait_for("job.why(): ")
         windows.press_ctrl_c()
         assert demo.wait(DEADLINE) == 130
         windows.wait_for_all()
