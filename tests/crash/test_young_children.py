@@ -82,7 +82,8 @@ def test_old_job_is_pruned_and_removed_schedule_disabled(start):
     process.wait_for("Removed finished jobs: 1 succeeded.")
     eventually(lambda: Schedule.objects.filter(enabled=False).exists())
     assert Schedule.objects.get(enabled=False).name == "removed"
-    assert Tally.objects.exists() and RunCount.objects.exists()
+    # Counting has its own lease, which another child may have held during the prune.
+    eventually(lambda: Tally.objects.exists() and RunCount.objects.exists())
     eventually(lambda: Worker.objects.live().exists())
 
 

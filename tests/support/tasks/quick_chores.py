@@ -15,6 +15,8 @@ from django_leasequeue.worker.supervisor import child_pool
 from django_leasequeue.workflows import followers, groups
 
 pruner._PRUNE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_PRUNE", 4))
+# A child that must exit while it counts finished jobs leaves this lease to expire.
+pruner._COUNT_LEASE_SECONDS = 10
 Scheduler._disable_delay_seconds = float(os.environ.get("LEASEQUEUE_TEST_DISABLE", 3))
 child_pool._CHORE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_ROUND", 0))
 if "LEASEQUEUE_TEST_ENDLESS_PRUNE" in os.environ:
