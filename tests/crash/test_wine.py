@@ -76,7 +76,8 @@ class Wine:
         """Run a command in a terminal of its own during the block, and yield its Popen."""
         self.keyboard, terminal = pty.openpty()
         process = subprocess.Popen(
-            ["setsid", "--ctty", "wine", *command],
+            # The command's exit hangs up the terminal, which would kill leftover processes.
+            ["setsid", "--ctty", "env", "--ignore-signal=HUP", "wine", *command],
             cwd=cwd,
             env=self.environment,
             stdin=terminal,
