@@ -161,7 +161,8 @@ def test_session_is_reset_before_returning_to_pool(pooled, closes, monkeypatch):
 
     def task(_):
         with connections["default"].cursor() as cursor:
-            cursor.execute("SET app.tenant = 7; SET ROLE NONE; SET TIME ZONE 'Japan'")
+            cursor.execute("SET app.tenant = 7; SET ROLE NONE")
+            cursor.execute("SET TIME ZONE 'Asia/Tokyo'")
         if closes:
             connections["default"].close()
             assert call_in_thread(session_state) == before
