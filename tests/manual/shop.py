@@ -4,7 +4,7 @@ import linecache
 import sys
 from contextlib import contextmanager
 from importlib.machinery import ModuleSpec
-from importlib.util import module_from_spec
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from unittest import mock
 
@@ -68,13 +68,12 @@ def append_to_module(name, code):
     if not path.exists():
         path.parent.mkdir(exist_ok=True)
         path.touch()
-        module = module_from_spec(ModuleSpec(f"shop.{name}", None))
-        module.__file__ = str(path)
+        module = module_from_spec(spec_from_file_location(f"shop.{name}", path))
         sys.modules[module.__name__] = module
         setattr(shop, name, module)
     module = getattr(shop, name)
     # A new spec counts as a reload, which lets a page redefine a task.
-    module.__spec__ = ModuleSpec(module.__name__, None)
+    module.__spec__ = spec_from_file_location(module.__name__, path)
     # The file provides the lines of tracebacks.
     earlier = path.read_text()
     path.write_text(earlier + code)
