@@ -251,7 +251,7 @@ def build_traceback_entry(
         co_firstlineno=code.co_firstlineno,
     )
     # Python uses these globals to find the source lines.
-    keys = ("__name__", "__loader__")
+    keys = ("__name__", "__loader__", "__spec__")
     frame_globals: dict[str, Any] = {
         key: module_globals[key] for key in keys if key in module_globals
     }

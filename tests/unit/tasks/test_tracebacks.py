@@ -4,6 +4,8 @@ import json
 import sys
 import threading
 from datetime import UTC, datetime, timedelta, timezone
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
 
 import pytest
 from hypothesis import given
@@ -12,6 +14,7 @@ from hypothesis import strategies as st
 from django_leasequeue.tasks.tracebacks import (
     ERROR_MESSAGE_SIZE_LIMITS,
     TRACEBACK_SIZE_LIMITS,
+    clear_traceback_locals,
     describe_error,
 )
 
@@ -331,6 +334,21 @@ def test_nested_groups_are_bounded():
     assert "(1 exceptions of the group cut)" in text
 
 
+def test_frames_without_variables_get_their_source_from_the_loader():
+    """Python 3.15 warns about a frame whose globals have a loader but no spec."""
+    source = "def fail():\n    1 / 0\n"
+
+    class Loader:
+        def get_source(self, name):
+            return source
+
+    scope = vars(module_from_spec(ModuleSpec("zipped", Loader())))
+    exec(compile(source, "/nowhere/zipped.py", "exec"), scope)
+    error = caught(scope["fail"])
+    clear_traceback_locals(error)
+    assert "1 / 0" in describe_and_validate(error)["traceback"]
+
+
 def test_source_that_can_not_be_read():
     """If a module loader's get_source() raises, only the frames are omitted."""
 
@@ -338,7 +356,7 @@ def test_source_that_can_not_be_read():
         def get_source(self, name):
             raise RuntimeError
 
-    scope = {"__name__": "odd", "__loader__": Loader()}
+    scope = vars(module_from_spec(ModuleSpec("odd", Loader())))
     exec(compile("def fail():\n    1 / 0\n", "/nowhere/odd.py", "exec"), scope)
     entry = describe_and_validate(caught(scope["fail"]))
     assert entry["message"] == "division by zero"
