@@ -26,6 +26,8 @@ from django_leasequeue.monitoring.health import (
 )
 from django_leasequeue.monitoring.trends import Bar, Failures, History, LastFailure
 
+_ = health  # Resolve a lazy import, or the submodule would replace the function.
+
 # The names under which earlier releases exported these limits.
 MOST_COUNTED = MAX_JOB_COUNT
 MOST_RUNNING = MAX_RUNNING_JOBS

@@ -30,6 +30,7 @@ from django_leasequeue.tasks.values.redaction import (
 )
 from django_leasequeue.utils import user_code
 from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.lazy_module import resolve_lazy_imports
 from django_leasequeue.utils.user_code import convert_exit_to_import_error
 
 if TYPE_CHECKING:
@@ -285,6 +286,7 @@ def load_tasks(using: str) -> list[str]:
     the jobs. A project that has neither may not have written its first task yet.
     """
     autodiscover()
+    resolve_lazy_imports()  # The package may be upgraded while the worker runs.
     jobs = apps.get_model("leasequeue", "Job").objects.using(using)
     if not _tasks_by_name and jobs.exists():
         raise ImproperlyConfigured(NO_TASKS_MESSAGE)

@@ -16,6 +16,8 @@ from django_leasequeue.testing.faults import (
 )
 from django_leasequeue.testing.run_jobs import Ran, run_jobs
 
+_ = run_jobs  # Resolve a lazy import, or the submodule would replace the function.
+
 __all__ = [
     "Ran",
     "assert_dispatched",

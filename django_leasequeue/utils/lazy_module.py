@@ -1,5 +1,7 @@
-"""Keep a module out of the processes that never use it."""
+"""Keep a module out of the processes that never use it, or import it ahead of its use."""
 
+import inspect
+import sys
 from importlib import import_module
 from typing import Any
 
@@ -21,3 +23,14 @@ class LazyModule:
         if self._module is None:
             self._module = import_module(self._name)
         return getattr(self._module, name)
+
+
+def resolve_lazy_imports() -> None:
+    """Run the imports in this package that PYTHON_LAZY_IMPORTS=all has put off so far."""
+    seen: set[str] = set()
+    is_lazy = hasattr(sys, "get_lazy_imports") and sys.get_lazy_imports() == "all"
+    while is_lazy and (paths := set(sys.modules) - seen):
+        seen |= paths
+        for path in sorted(paths):
+            if path.partition(".")[0] == "django_leasequeue":
+                inspect.getmembers(sys.modules[path])  # Reading a name imports it.

@@ -183,6 +183,72 @@ def test_worker_imports_the_on_demand_code_at_its_start(run, module):
     """)
 
 
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="Requires Python 3.15")
+class TestLazyImports:
+    @pytest.fixture(autouse=True)
+    def make_imports_lazy(self, monkeypatch):
+        monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
+
+    @pytest.mark.parametrize(
+        "change",
+        ["", "INSTALLED_APPS.remove('django.contrib.admin')"],
+        ids=["admin", "no-admin"],
+    )
+    def test_models_match_the_migrations(self, run, change):
+        run(
+            "call_command('makemigrations', 'leasequeue', check=True)",
+            {"settings.py": f"{SETTINGS}del MIGRATION_MODULES\n{change}"},
+        )
+
+    def test_submodules_do_not_replace_functions(self, run):
+        run("""
+            from django_leasequeue import monitoring, testing
+            monitoring.Limits, testing.Ran
+            assert callable(monitoring.health) and callable(testing.run_jobs)
+        """)
+
+    def test_celery_bridge_has_the_task_that_ends_chords(self, run):
+        pytest.importorskip("celery")
+        program = """
+            from celery import Celery
+            from django_leasequeue.jobs.dispatch import immediate
+            assert "celery.chord_unlock" in Celery().tasks
+            assert immediate.polling_task_names == {"celery.chord_unlock"}
+        """
+        change = "INSTALLED_APPS.append('django_leasequeue.contrib.celery')"
+        run(program, {"settings.py": SETTINGS + change})
+
+    @pytest.mark.parametrize("option", ["--in-process", "--processes=1", "--preload"])
+    def test_worker_imports_the_on_demand_code_at_its_start(self, run, option):
+        tasks = """
+            import os, sys
+            from django_leasequeue import task
+
+            def is_loaded():
+                return "django_leasequeue.steps.run.loops" in sys.modules
+
+            at_forks = []
+            os.register_at_fork(before=lambda: at_forks.append(is_loaded()))
+
+            @task
+            def report():
+                return [is_loaded(), at_forks[:1]]
+        """
+        program = f"""
+            from django.core.management import execute_from_command_line
+            from shop.tasks import is_loaded, report
+
+            call_command("migrate", run_syncdb=True)
+            report.dispatch()
+            assert not is_loaded()
+            execute_from_command_line(["manage.py", "runjobs", "--drain", "{option}"])
+            assert is_loaded()
+            assert Job.objects.get().result == [True, {[True] if option == "--preload" else []}]
+        """
+        settings = SETTINGS.replace(":memory:", "db.sqlite3")
+        run(program, {"settings.py": settings, "shop/tasks.py": tasks})
+
+
 OWN_SHELL = """
 from django.core.management.commands import shell
 class Command(shell.Command):

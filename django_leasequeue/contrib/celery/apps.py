@@ -7,6 +7,8 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
 try:
+    # With lazy imports, Celery would lack its own tasks. An import in `try` is never lazy.
+    from celery.app import builtins  # noqa: F401
     from celery.app.backends import BACKEND_ALIASES
     from kombu.transport import TRANSPORT_ALIASES
 except ImportError as error:
@@ -39,6 +41,7 @@ class CeleryBridgeConfig(AppConfig):
         from django_leasequeue.contrib.celery import redaction  # noqa: F401
         from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
         from django_leasequeue.contrib.celery.canvas import (
+            chords,  # noqa: F401
             converted,  # noqa: F401
             resume,  # noqa: F401
         )

@@ -19,6 +19,7 @@ from django.db import connections
 
 from django_leasequeue.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.tasks import registry
+from django_leasequeue.utils.lazy_module import resolve_lazy_imports
 from django_leasequeue.worker.child import loop, process, watchdog  # noqa: F401
 from django_leasequeue.worker.child.__main__ import (
     STARTUP_BLOCKED_SIGNALS,
@@ -43,6 +44,7 @@ def start_fork_server() -> ForkClient:
     # If an import fails, each child repeats it and reports the error, as without --preload.
     with suppress(Exception):
         registry.autodiscover()
+    resolve_lazy_imports()
     _prepare_for_fork()
     client_end, server_end = socket.socketpair()
     # Python would discard the exception that a stop signal raises during a fork hook.

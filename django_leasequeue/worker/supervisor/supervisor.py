@@ -27,6 +27,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import StackProblem
+from django_leasequeue.utils.lazy_module import resolve_lazy_imports
 from django_leasequeue.worker import on_demand  # noqa: F401 (see its docstring)
 from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
 from django_leasequeue.worker.chores.chore import Chore, ChoreList
@@ -137,6 +138,7 @@ class Supervisor:
 
         Return the number of jobs still running in this process, which is always 0.
         """
+        resolve_lazy_imports()  # The package may be upgraded while the worker runs.
         children = plural(self._child_pool.active_slot_count, "child", "children")
         queues, excluded = self._options.queues, self._options.exclude
         self._selector.register(self._wakeup_pipe.read_fd, selectors.EVENT_READ)
