@@ -52,12 +52,12 @@ def backend_settings(settings):
 
 
 @pytest.fixture
-def module():
+def module(monkeypatch):
     """Return a task module that workers can discover, with a work() function."""
     module = ModuleType("tests.tasks.django_made")
     exec("def work(*args, **kwargs):\n    return 1\n", vars(module))
-    with mock.patch.dict(sys.modules, {module.__name__: module}):
-        yield module
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    return module
 
 
 @pytest.fixture

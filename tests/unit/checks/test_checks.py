@@ -2,6 +2,7 @@
 
 import importlib
 import re
+import sys
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest import mock
@@ -36,27 +37,30 @@ from tests.support.task_runs import TASK_NAME, registered_task
 
 
 @pytest.fixture(autouse=True)
-def isolate_registry():
-    """Discard the modules that a test imports and the tasks that it registers."""
-    with mock.patch.dict(registry._tasks_by_name), mock.patch.dict("sys.modules"):
+def isolate_registry(tmp_path):
+    """Discard the modules that a test writes and the tasks that it registers."""
+    # Import the other tasks first, so that they stay registered after this test.
+    registry.autodiscover()
+    with mock.patch.dict(registry._tasks_by_name):
         yield
+    # Keep all other modules. A database driver's C extension can't be imported twice.
+    written = {path.stem for path in tmp_path.iterdir()}
+    for name in list(sys.modules):
+        if name.partition(".")[0] in written:
+            del sys.modules[name]
 
 
 @pytest.fixture
-def databases():
+def databases(monkeypatch):
     """Return a function that replaces DATABASES and returns the new connection handler."""
 
     def put(**settings):
         handler = ConnectionHandler(settings)
         for module in (databases_module, tasks):
-            patches.append(mock.patch.object(module, "connections", handler))
-            patches[-1].start()
+            monkeypatch.setattr(module, "connections", handler)
         return handler
 
-    patches = []
-    yield put
-    for patch in patches:
-        patch.stop()
+    return put
 
 
 def check_ids(messages):
@@ -155,11 +159,10 @@ def test_e201_names_the_submodule_and_its_hint_raises_the_error(
     }.items():
         (tmp_path / f"chores_app/{name}.py").write_text(text)
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores_app"]}
-    with mock.patch.dict("sys.modules"), mock.patch.dict(registry._tasks_by_name):
-        [found] = tasks.check_task_imports()
-        assert f"'chores_app.old.leftover' raised {error.__name__}" in found.msg
-        with pytest.raises(error) as raised:
-            exec(re.search('--command "(.*)"', found.hint)[1])
+    [found] = tasks.check_task_imports()
+    assert f"'chores_app.old.leftover' raised {error.__name__}" in found.msg
+    with pytest.raises(error) as raised:
+        exec(re.search('--command "(.*)"', found.hint)[1])
     assert str(raised.value) in found.msg
 
 
