@@ -198,8 +198,9 @@ def program_retried(gate):
 
 @function()
 def pipeline(gate):
-    with subprocess.Popen(command(gate), stdout=PIPE) as source:
-        return int(subprocess.check_output(["tr", "0-8", "1-9"], stdin=source.stdout))
+    with subprocess.Popen(["tr", "0-8", "1-9"], stdin=PIPE, stdout=PIPE) as sink:
+        subprocess.check_call(command(gate), stdout=sink.stdin)
+        return int(sink.communicate()[0])
 
 
 @function()
@@ -214,7 +215,7 @@ def full_pipes(gate):
 @function()
 def shell_with_timeout(gate):
     # After an exception, run() kills the shell but not the shell's programs.
-    script = f"{shlex.join(command(gate))} | cat && yes | head -1"
+    script = f"yes | {shlex.join(command(gate))} && yes | head -1"
     with tempfile.TemporaryFile("w+") as file:
         subprocess.check_call(
             script, shell=True, stdout=file, stderr=file, timeout=HOUR

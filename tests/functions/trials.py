@@ -1,6 +1,7 @@
 """Run a batch of functions in one script or worker, and record what happens to each.
 
 The functions start one after another, so each new process belongs to the latest one.
+A function must therefore start its other programs before the one that waits at the gate.
 `seen` maps each function's name to a dictionary of observations.
 """
 
