@@ -11,6 +11,7 @@ from django.conf import settings
 
 from tests.released.history import export
 from tests.released.releases import HARNESS_EDITS, RELEASES, RENAMES
+from tests.support.helpers import nested_pytest_environment
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
@@ -82,7 +83,7 @@ def test_examples_still_work(release, settings_module, tmp_path):
         command += matches
     paths = [str(directory), str(ROOT), os.environ.get("PYTHONPATH")]
     environment = {
-        **os.environ,
+        **nested_pytest_environment(),
         "LEASEQUEUE_TEST_RUN": f"{os.getpid()}_released",
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),
         "PYTHONWARNINGS": "ignore",

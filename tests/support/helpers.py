@@ -287,6 +287,19 @@ def worker_environment(settings=None):
     }
 
 
+def nested_pytest_environment():
+    """Return the environment variables for a pytest run that a test starts.
+
+    The outer run's PYTEST_ADDOPTS would change the output and the selection, and its
+    PYTEST_XDIST_WORKER would make pytest-django rename the databases.
+    """
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("PYTEST_")
+    }
+
+
 def _format_stacks(threads):
     frames = sys._current_frames()
     return "\n".join(

@@ -1,10 +1,10 @@
 """Tests that the pytest plugin doesn't break other projects in the same environment."""
 
-import os
 import subprocess
 import sys
 import tomllib
 
+from tests.support.helpers import nested_pytest_environment
 from tests.support.processes import ROOT
 
 
@@ -13,7 +13,7 @@ def test_plugin_loads_in_a_project_without_django_settings(tmp_path):
     (tmp_path / "test_it.py").write_text("def test_it(): pass\n")
     # Load only this plugin, explicitly, so it doesn't matter whether the package is installed.
     overrides = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
-    env = {**os.environ, **overrides}
+    env = {**nested_pytest_environment(), **overrides}
     env.pop("DJANGO_SETTINGS_MODULE", None)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     plugin = project["entry-points"]["pytest11"]["leasequeue"]
