@@ -78,6 +78,28 @@ COMMON_TESTS = [
     "crash/test_tutorial.py",
     "unit/test_example_shop.py",
 ]
+TESTS_SINCE_0_2_0 = {
+    "tests.settings": [
+        "manual/**/test_*.py",
+        "database/repository/test_coming_from_tables.py",
+        "database/repository/test_operations_docs.py",
+        "database/db/test_routing.py::test_each_job_is_stored_in_the_database_of_its_queue",
+        "database/worker/test_web.py::test_responds_with_counts_although_a_job_failed",
+        "crash/test_demo.py::test_demo_prints_expected_counts",
+        "crash/test_deployment.py",
+        "crash/test_other_apps.py::test_documented_settings_pass_the_checks",
+        "crash/test_readme.py",
+        "crash/test_timed.py::test_job_of_killed_call_is_run_by_a_later_call[--processes=1]",
+        "crash/test_tutorial.py",
+        "unit/repository/test_example_shop.py",
+    ],
+    "tests.celery.settings": [
+        "celery/test_docs.py",
+        "celery/test_manual.py",
+        "celery/beat/test_import.py::test_documented_output",
+        "celery/beat/test_import.py::test_output_in_the_manual",
+    ],
+}
 OPERATIONS = "tests/database/test_operations_docs.py"
 TROUBLESHOOTING = "tests/manual/test_troubleshooting.py"
 # The exceptions that the first two releases share.
@@ -212,28 +234,7 @@ RELEASES = [
     Release(
         "0.2.0",
         "b39aa7c8b2987ddde9516003b2964e2e1a0ab5df",
-        tests={
-            "tests.settings": [
-                "manual/test_*.py",
-                "database/repository/test_coming_from_tables.py",
-                "database/repository/test_operations_docs.py",
-                "database/db/test_routing.py::test_each_job_is_stored_in_the_database_of_its_queue",
-                "database/worker/test_web.py::test_responds_with_counts_although_a_job_failed",
-                "crash/test_demo.py::test_demo_prints_expected_counts",
-                "crash/test_deployment.py",
-                "crash/test_other_apps.py::test_documented_settings_pass_the_checks",
-                "crash/test_readme.py",
-                "crash/test_timed.py::test_job_of_killed_call_is_run_by_a_later_call[--processes=1]",
-                "crash/test_tutorial.py",
-                "unit/repository/test_example_shop.py",
-            ],
-            "tests.celery.settings": [
-                "celery/test_docs.py",
-                "celery/test_manual.py",
-                "celery/beat/test_import.py::test_documented_output",
-                "celery/beat/test_import.py::test_output_in_the_manual",
-            ],
-        },
+        tests=TESTS_SINCE_0_2_0,
         deselected=[
             "manual/test_backend.py::test_all_options_are_documented",
             "manual/test_schedules.py::test_options_table_lists_all_options",
@@ -255,28 +256,7 @@ RELEASES = [
     Release(
         "0.3.0",
         "1afe6200c17649ca748161b77d491924980edb92",
-        tests={
-            "tests.settings": [
-                "manual/**/test_*.py",
-                "database/repository/test_coming_from_tables.py",
-                "database/repository/test_operations_docs.py",
-                "database/db/test_routing.py::test_each_job_is_stored_in_the_database_of_its_queue",
-                "database/worker/test_web.py::test_responds_with_counts_although_a_job_failed",
-                "crash/test_demo.py::test_demo_prints_expected_counts",
-                "crash/test_deployment.py",
-                "crash/test_other_apps.py::test_documented_settings_pass_the_checks",
-                "crash/test_readme.py",
-                "crash/test_timed.py::test_job_of_killed_call_is_run_by_a_later_call[--processes=1]",
-                "crash/test_tutorial.py",
-                "unit/repository/test_example_shop.py",
-            ],
-            "tests.celery.settings": [
-                "celery/test_docs.py",
-                "celery/test_manual.py",
-                "celery/beat/test_import.py::test_documented_output",
-                "celery/beat/test_import.py::test_output_in_the_manual",
-            ],
-        },
+        tests=TESTS_SINCE_0_2_0,
         deselected=[
             "manual/reference/test_backend.py::test_all_options_are_documented",
             "manual/reference/test_schedules.py::test_options_table_lists_all_options",
