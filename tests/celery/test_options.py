@@ -1,6 +1,6 @@
 """This package's features on a Celery task: rates, dedup, concurrency, redact and reports."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from uuid import uuid4
 
@@ -312,6 +312,18 @@ def test_converted_task_has_a_state_after_a_failure_or_expiry(
         run_all()
 
     assert (type(failed.result), expired.state) == (ZeroDivisionError, "REVOKED")
+
+
+def test_converted_task_expires_with_its_message(app, celery_task, convert):
+    celery_task(name="sync")(synchronise).delay(1).revoke()
+    now, day = datetime.now(UTC), timedelta(days=1)
+
+    with convert("sync", lambda: None):
+        expired = app.send_task("sync", expires=now - day)
+        valid = app.send_task("sync", expires=now + day)
+        run_all()
+
+    assert (expired.state, valid.state) == ("REVOKED", "SUCCESS")
 
 
 def test_converted_task_cannot_continue_a_canvas(celery_task, convert):

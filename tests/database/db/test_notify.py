@@ -11,7 +11,7 @@ from django.db.migrations.writer import MigrationWriter
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue
 from django_leasequeue.operations import (
     ForgetWorkers,
     NotifyWorkers,
@@ -145,6 +145,16 @@ def test_update_only_notifies_when_job_becomes_due(listening_session, change, ti
     listening_session.start_waiting()
     change()
     assert count_notifications(listening_session) == times
+
+
+def test_resuming_queue_notifies_workers(listening_session):
+    """Resuming changes no job's row, so no trigger fires."""
+    Queue.objects.pause("mail")
+    listening_session.start_waiting()
+    Queue.objects.resume("mail")
+    assert count_notifications(listening_session) == 1
+    Queue.objects.resume("mail")
+    assert count_notifications(listening_session) == 0
 
 
 def test_job_table_in_other_schema_does_not_notify(listening_session):
