@@ -1,6 +1,7 @@
 """Tests for sending signals in the admin, and for the pages of jobs that sleep or wait."""
 
 from decimal import Decimal
+from unittest import mock
 
 import pytest
 from django.db import DatabaseError, connection, connections
@@ -63,6 +64,12 @@ def test_signal_needs_the_permission_and_is_sent_once(order_task, client, user):
     job.retry()
     assert "restarted after this form was opened" in send(client, advance(job)).text
     assert job.why()[0].kind == "awaits_signal"
+
+
+def test_page_of_job_without_open_steps_does_not_query_signals(admin_client):
+    with mock.patch.object(signal_page, "load_awaited_signals") as load:
+        get_job_page(admin_client, JobFactory())
+    load.assert_not_called()
 
 
 @pytest.mark.django_db(transaction=True)

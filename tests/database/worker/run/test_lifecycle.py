@@ -76,3 +76,12 @@ def test_before_outcome_follows_only_sync_tasks_without_atomic(run, kind):
     hook = mock.Mock(return_value=None)
     assert run(kind, 1, before_outcome=hook) == "succeeded"
     assert hook.call_count == (kind == "sync")
+
+
+def test_error_in_before_outcome_is_logged_without_hidden_arguments(run, caplog):
+    secret = 918273645
+    hook = mock.Mock(side_effect=ValueError(f"No account {secret}"))
+    assert run("sync", secret, before_outcome=hook, redact="divisor") == "succeeded"
+    assert "its before_outcome hook raised" in caplog.text
+    assert "No account [hidden]" in caplog.text
+    assert str(secret) not in caplog.text

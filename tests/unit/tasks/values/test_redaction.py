@@ -124,6 +124,21 @@ def test_result_is_redacted():
     assert build_redaction("password").redact_result_json('"abc', False) == '"abc'
 
 
+@pytest.mark.parametrize(
+    "stored, shown",
+    [
+        ({"done": 1, "data": "hunter2"}, {"done": 1, "data": REDACTED_PLACEHOLDER}),
+        ({"done": 1}, {"done": 1}),
+        # A row that was edited by hand can contain any JSON.
+        (7, 7),
+        (["data"], ["data"]),
+    ],
+)
+def test_only_the_data_of_progress_is_redacted(stored, shown):
+    rule = build_redaction("password")
+    assert rule.redact_columns({"progress": stored}) == {"progress": shown}
+
+
 def test_redact_function():
     """The function gets each name and value. If it fails, the value is hidden."""
 
