@@ -240,6 +240,18 @@ def test_claim_releases_partially_locked_limits():
             assert ids(other.result()) == [plain]
 
 
+@requires_row_locks
+def test_claim_returns_jobs_that_it_started_before_finding_a_limit_locked():
+    rate = Rate("k", 9, per=3600)
+    dispatch(rate=rate)
+    settle(*claim())
+    plain, _ = dispatch(priority=1), dispatch(rate=rate)
+    with caller() as frozen:
+        frozen.begin()
+        frozen.do(lambda: list(WaitingLine.objects.select_for_update()))
+        assert ids(claim()) == [plain]
+
+
 def test_failed_claim_does_not_count_against_rate(monkeypatch):
     rate = Rate("k", 1, per=3600)
     first, _ = dispatch(rate=rate), dispatch(rate=rate)

@@ -153,6 +153,14 @@ def test_worker_saves_the_holders_of_any_number_of_keys(count):
         assert thread.result() == []
 
 
+def test_periodic_check_skips_keys_without_waiting_jobs():
+    dispatch(["a", "b"])
+    claim()
+    # Read the keys, and look for waiting jobs.
+    _, count = count_statements(slots.recover_missed_wakeups, Job.objects.all())
+    assert count == 2
+
+
 def test_each_rate_counts_its_own_starts():
     for name, count in (("a", 1), ("b", 2)):
         dispatch([None] * count, rate=Rate(name, 5, per=60))

@@ -386,6 +386,15 @@ def test_admin_shows_limits_and_waiting_state(admin_client):
     assert "&quot;per&quot;: 3600" in page
 
 
+def test_job_whose_limits_were_removed_by_hand_counts_towards_claim_size():
+    # These jobs are held back, so the claim reads again, and more jobs than it may start.
+    assert dispatch() == claim_ids()
+    dispatch(2)
+    pks = dispatch(3, Rate("other", 100, per=HOUR))
+    jobs_with_ids(pks[:1]).update(limits=[])
+    assert claim_ids(2) == pks[:2]
+
+
 @pytest.mark.django_db(transaction=True)
 def test_run_job_counts_against_and_respects_rate():
     first, second = dispatch(2)

@@ -5,10 +5,12 @@ from unittest import mock
 
 import pytest
 
-from django_leasequeue import Concurrency, Rate, db
+from django_leasequeue import Concurrency, Rate, db, run_job
 from django_leasequeue.clock import now
 from django_leasequeue.concurrency import slots, waiting_lines
-from django_leasequeue.models import Job, Queue
+from django_leasequeue.exceptions import JobNotRunnable
+from django_leasequeue.jobs.leases.claim import claim_job
+from django_leasequeue.models import Job, Queue, Slots
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.child_pool import ChildPool
@@ -135,6 +137,17 @@ def test_suspect_keeps_one_slot_and_none_from_higher_priority(dispatch):
     later = [dispatch(concurrency=key) for _ in range(3)]
     assert ids(claim()) == later[:2]
     assert [dispatch(concurrency=key, priority=1)] == ids(claim())
+
+
+def test_slot_is_kept_for_suspect_after_another_job_has_started(dispatch):
+    """That start removes the suspect from the key's holders, so only the poll finds it."""
+    key = Concurrency("a", 2)
+    suspect = dispatch(concurrency=key)
+    crash(*claim())
+    assert [dispatch(concurrency=key)] == ids(claim())
+    dispatch(concurrency=key)
+    assert claim() == []
+    assert ids(claim(alone=True)) == [suspect]
 
 
 def test_draining_worker_becomes_idle_while_slot_is_kept(dispatch):
@@ -275,3 +288,30 @@ def test_job_in_line_does_not_keep_waking_job_with_smaller_limit(dispatch):
     assert claim() == []
     settle_with_retry(running)
     assert earlier in ids(claim())
+
+
+@pytest.fixture
+def missed_wakeup(dispatch):
+    """Leave a job waiting for the key "a", whose slot is free."""
+    dispatch(**A)
+    dispatch(**A)
+    [running] = claim()
+    with mock.patch.object(slots, "wake_waiting_jobs"):
+        settle_with_retry(running)
+    assert claim() == []
+
+
+@pytest.mark.parametrize("options", KINDS)
+def test_job_claimed_by_id_overtakes_waiting_job(dispatch, missed_wakeup, options):
+    assert claim_job(Job.objects.all(), dispatch(**options), uuid.uuid4(), WORKER)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_refused_run_job_keeps_time_of_last_wakeup(dispatch):
+    """Clearing the time would let the periodic check wake further jobs at once."""
+    dispatch(**A)
+    claim()
+    Slots.objects.update(called_at=db.DatabaseNow())
+    with pytest.raises(JobNotRunnable):
+        run_job(dispatch(**A))
+    assert Slots.objects.get().called_at is not None

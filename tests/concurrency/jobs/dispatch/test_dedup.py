@@ -636,3 +636,24 @@ def record_deadlocks(deadlocks):
             raise
 
     return wrapper
+
+
+@requires_row_locks
+def test_holder_moves_to_the_queue_of_another_dispatch_in_the_batch():
+    """The skipped dispatch keeps the job that it found, and the other adds a new job."""
+    skip = add.using(dedup="k")
+    replace = add.using(dedup=Dedup("k", replace=True), queue="mail")
+    found, moved = skip.dispatch(1, 2).job, replace.dispatch(3, 4).job
+    specs = [skip.spec(5, 6), replace.spec(7, 8)]
+    with (
+        paused(duplicates, "lock_existing_jobs") as pause,
+        in_thread(lambda: Job.objects.dispatch_many(specs)) as batch,
+    ):
+        pause.wait()
+        assert finish(*claim(queues="default")) is SettleStatus.WRITTEN
+        Job.objects.filter(pk=moved.pk).change(queue="default")
+        pause.resume()
+        skipped, added = batch.result()
+    assert skipped.job == found
+    assert (row(moved)["queue"], row(moved)["args"]) == ("default", [3, 4])
+    assert (row(added.job)["queue"], row(added.job)["args"]) == ("mail", [7, 8])

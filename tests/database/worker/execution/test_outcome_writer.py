@@ -195,6 +195,17 @@ def test_rejected_outcome_does_not_affect_the_rest_of_its_batch(
     assert any("stored without them" in text for level, text in log_lines())
 
 
+def test_outcome_stored_without_its_result_ends_an_outage(
+    settling, run, fail_settle, log_lines
+):
+    errors = [connection_lost_error(), DataError("refused")]
+    fail_settle(lambda: errors.pop(0), lambda pairs: errors)
+    settling.put(run, Succeeded('"x"'))
+    assert settling.wait_for_label(run) == "succeeded"
+    assert row(run.job)["result"] is None
+    assert any("is available again" in text for _, text in log_lines())
+
+
 def test_unstorable_error_keeps_only_its_exception_class(settling, run, fail_settle):
     def has_traceback(pairs):
         return any(outcome.error["traceback"] for _, outcome in pairs)

@@ -351,6 +351,16 @@ def test_postponement_by_other_jobs_is_limited(child):
     )
 
 
+def test_no_postponement_is_sent_for_a_run_that_has_ended(child):
+    """A stuck run may end while the deadline thread calculates its postponement."""
+    run = child.start(child.run_python, timeout=3600)
+    limit = run.context.limit
+    child.finish.set()
+    assert child.wait_for_outcome(run.job) == "succeeded"
+    limit._update_supervisor(TIMEOUT_GRACE_SECONDS)
+    assert not child.postponed.get(run.job.id)
+
+
 def test_stuck_runs_do_not_wait_for_each_other(child):
     runs = [child.start(child.wait_in_c, timeout=3600) for _ in range(2)]
     child.postponement(runs[0], 3)

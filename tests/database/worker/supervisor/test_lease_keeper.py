@@ -356,6 +356,16 @@ def test_close_finishes_pending_releases(monkeypatch):
     assert row(job)["status"] == Status.PENDING
 
 
+def test_close_returns_whether_the_thread_has_stopped(harness):
+    """After False, runjobs treats the database as unresponsive."""
+    harness.hold(JobFactory(leased=True))
+    with paused(type(Job.objects.all()), "release") as pause:
+        harness.keeper.release_jobs("child", None)
+        pause.wait()
+        assert not harness.keeper.close(0)
+    assert harness.keeper.close(60)
+
+
 def test_close_respects_timeout(failures):
     kept, job = KeeperHarness(), JobFactory(leased=True)
     failures.extend(connection_refused() for _ in range(10_000))
