@@ -79,16 +79,22 @@ def _find_in_objects(instances):
     """Yield the methods that a single object has had replaced."""
     for instance in instances:
         kind = type(instance)
-        if issubclass(kind, type | ModuleType) or _is_own_module(kind.__module__):
+        if not _may_have_patches(kind):
             continue
-        if kind in (type(cache(print)), cached_property):
-            continue  # These decorate the package's own functions.
         with suppress(AttributeError, TypeError):
             # vars() would evaluate a lazy object.
             attributes = dict(object.__getattribute__(instance, "__dict__"))
             for name, value in attributes.items():
                 if _is_own_code(value) and callable(getattr(kind, name, None)):
                     yield f"{_get_object_name(kind)}.{name}"
+
+
+@cache
+def _may_have_patches(kind):
+    if issubclass(kind, type | ModuleType) or _is_own_module(kind.__module__):
+        return False
+    # These decorate the package's own functions.
+    return kind not in (type(cache(print)), cached_property)
 
 
 def _get_object_name(kind):
