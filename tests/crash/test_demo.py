@@ -82,10 +82,11 @@ def test_demo_prints_expected_counts(shop_environment):
     for outcome, total in [("succeeded", 121), ("to be retried", 2)]:
         assert sum(map(int, re.findall(rf"(\d+) {outcome}", drains))) == total
     assert "\x1b" not in result.stdout
-    # pytest chooses this path, so it may be long.
+    # pytest and tox choose these paths, so they may be long.
     folder = str(Path(shop_environment["SHOP_DATABASE"]).parent)
+    python = sys.executable.removeprefix(f"{ROOT}/")
     for line in result.stdout.splitlines():
-        assert len(line) <= 80 or folder in line or sys.executable in line, line
+        assert len(line) <= 80 or folder in line or python in line, line
     assert_life_of_wholesale_order_is_printed(result.stdout)
     assert_printed_admin_login_works(shop_environment, result.stdout)
     assert_wrong_counts_exit_with_error(shop_environment)
