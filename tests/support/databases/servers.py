@@ -63,6 +63,7 @@ MYSQL_NON_DURABLE_SETTINGS = {
 # Non-durable servers keep their data on this RAM disk if it has enough free space for all of them.
 RAM_DISK = Path("/dev/shm")
 RAM_DISK_MIN_FREE_BYTES = 6 * 2**30
+EPHEMERAL_PORTS_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 class ServerFailed(Exception):
@@ -383,12 +384,14 @@ _allocated_ports = set()
 
 def free_port():
     """Return a free port, preferring one outside the ephemeral range that clients use."""
-    ephemeral_range = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+    try:
+        first, last = map(int, EPHEMERAL_PORTS_FILE.read_text().split())
+    except OSError:
+        first, last = 49_152, 65_535  # The default of macOS.
     ports = [
         n
         for n in range(10_000, 65_536)
-        if not int(ephemeral_range[0]) <= n <= int(ephemeral_range[1])
-        and n not in _allocated_ports
+        if not first <= n <= last and n not in _allocated_ports
     ]
     for port in [*random.sample(ports, len(ports)), 0]:
         with socket.socket() as probe, contextlib.suppress(OSError):

@@ -101,3 +101,8 @@ def test_free_port_never_returns_a_port_twice(monkeypatch):
     """This holds even if nothing is listening on the first port yet."""
     monkeypatch.setattr(servers.random, "sample", lambda ports, number: ports)
     assert servers.free_port() != servers.free_port()
+
+
+def test_free_port_needs_no_proc(monkeypatch, tmp_path):
+    monkeypatch.setattr(servers, "EPHEMERAL_PORTS_FILE", tmp_path / "missing")
+    assert 10_000 <= servers.free_port() < 49_152
