@@ -11,7 +11,6 @@ import os
 import shutil
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -27,8 +26,6 @@ APT = (
     "-o",
     "Acquire::Retries=3",
 )
-# The test runner installs from several threads, but only one apt-get can run at a time.
-APT_LOCK = threading.Lock()
 
 
 class CannotInstall(Exception):
@@ -94,7 +91,7 @@ def apt_install(packages, purpose):
     print(f"Installing {names}, to {purpose} ...", flush=True)
     apt = [*prefix, "env", "DEBIAN_FRONTEND=noninteractive", *APT]
     install = ["install", "-y", "--no-remove", "--no-install-recommends"]
-    with APT_LOCK, _no_default_postgres_cluster(prefix):
+    with _no_default_postgres_cluster(prefix):
         _apt_update(tuple(apt))
         _run([*apt, *install, *packages], f"apt-get could not install {names}")
 

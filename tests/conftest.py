@@ -1,9 +1,10 @@
-"""Shared fixtures, and the default database access for each test directory."""
+"""Shared fixtures, and the markers and database access of each test directory."""
 
 import gc
 import os
 import shutil
 import signal
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -18,7 +19,19 @@ from tests.support.helpers import announcement as open_announcement
 from tests.support.helpers import new_connection
 from tests.support.processes import WorkerProcess
 
+pytest_plugins = ["tests.support.hung_tests"]
+
 TESTS = Path(__file__).parent
+MARKERS_BY_DIRECTORY = {
+    "browser": ["trial"],
+    "celery": ["bridge"],
+    "concurrency": ["server"],
+    "crash": ["linux"],
+    "functions": ["linux", "trial"],
+    "manual": ["core"],
+    "released": ["trial"],
+    "unit": ["core", "unit"],
+}
 # The django_db mark for the tests in each directory, unless a test has its own. Tests
 # in unit/ get none, so a query there is an error.
 DB_MARKS_BY_DIRECTORY = {
@@ -53,13 +66,17 @@ def pytest_generate_tests(metafunc):
         )
 
 
-# This must run before pytest-django orders the tests by their marks.
+# This must run before pytest selects the tests by their marks, and pytest-django orders them.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     if not config.option.markexpr:
         deselect_slow_tests(config, items)
     for item in items:
         directory = item.path.relative_to(TESTS).parts[0]
+        for marker in MARKERS_BY_DIRECTORY.get(directory, []):
+            item.add_marker(marker)
+        if sys.platform != "linux" and item.get_closest_marker("linux"):
+            item.add_marker(pytest.mark.skip(reason="Requires Linux"))
         if directory in DB_MARKS_BY_DIRECTORY and not item.get_closest_marker(
             "django_db"
         ):
@@ -92,6 +109,17 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Escape the lone surrogates that some tests log, because pytest-xdist can't send them."""
+    report = yield
+    report.sections = [
+        (title, text.encode(errors="backslashreplace").decode())
+        for title, text in report.sections
+    ]
+    return report
+
+
 def pytest_report_header():
     return f"database: {settings.DATABASE}"
 
@@ -110,15 +138,23 @@ def pytest_configure():
             signal.signal(number, handler)
     if settings.DATABASE == "sqlite":
         settings.SQLITE_FOLDER.mkdir(exist_ok=True)
-    else:
-        # Coverage doubles the run time of the subprocesses that the tests start, so
-        # measure them only on SQLite.
+
+
+def pytest_collection_finish():
+    # Coverage doubles the run time of the subprocesses that the tests start, so measure
+    # them only on SQLite. pytest-xdist's own processes have started by now.
+    if settings.DATABASE != "sqlite":
         os.environ.pop("COVERAGE_PROCESS_CONFIG", None)
 
 
 def pytest_unconfigure():
     if settings.configured and settings.DATABASE == "sqlite":
         shutil.rmtree(settings.SQLITE_FOLDER, ignore_errors=True)
+
+
+@pytest.fixture(scope="session")
+def django_db_modify_db_settings_parallel_suffix():
+    """Add no suffix for tox or pytest-xdist, since the databases' names contain the process id."""
 
 
 @pytest.fixture(scope="session", autouse=True)

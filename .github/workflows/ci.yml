@@ -11,7 +11,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        database: [sqlite, postgres, mysql, mariadb-11.8]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -22,10 +26,10 @@ jobs:
         with:
           python-version: |
             3.11
-            3.13
+            3.15
       # .ci/get-server finds its mirror in apt's lists, which only root can update.
       - run: sudo apt-get update
-      - run: .ci/run
+      - run: .ci/run --db ${{ matrix.database }}
         env:
           # The runner's chromedriver has the version of Chrome, not that of Chromium.
           CHROMIUM: /usr/bin/google-chrome

@@ -32,6 +32,8 @@ from tests.support.helpers import failing_statements
 from tests.support.processes import ROOT
 from tests.support.scheduling import create_schedule
 
+pytestmark = pytest.mark.core
+
 MARKUP = "<script>alert('&')</script>"
 custom_site = admin.AdminSite(name="backstage")
 custom_site.register(Job, JobAdmin)

@@ -1,7 +1,6 @@
 """Fixtures for the tests of the Celery bridge, which need their own settings."""
 
 import json
-import os
 from contextlib import ExitStack
 from functools import partial
 from importlib.metadata import version
@@ -22,9 +21,6 @@ def pytest_configure(config):
     directory = Path(__file__).parent.resolve()
     if not _HAS_BRIDGE and any(path.is_relative_to(directory) for path in paths):
         raise pytest.UsageError(_HINT)
-    expected = os.environ.get("LEASEQUEUE_TEST_CELERY_VERSION")
-    if expected not in (None, version("celery")):
-        raise pytest.UsageError(f"Expected Celery {expected}, not {version('celery')}.")
 
 
 def pytest_terminal_summary(terminalreporter):

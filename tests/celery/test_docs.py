@@ -21,6 +21,8 @@ from tests.manual.pages import run_command
 from tests.support import documents
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.core
+
 GUIDE = (ROOT / "docs/guide/celery.md").read_text()
 REFERENCE = (ROOT / "docs/reference/celery.md").read_text()
 app, manual = fresh_app.app, conftest.manual

@@ -6,6 +6,8 @@ from tests.celery.helpers import get_statuses
 from tests.database.test_job_costs import DISPATCH, LAPS, RUN, check_cost
 from tests.support.statement_log import StatementLog
 
+pytestmark = pytest.mark.server
+
 
 @pytest.mark.django_db(transaction=True)
 def test_dispatch_and_run(celery_task, monkeypatch):

@@ -17,7 +17,7 @@ from django_leasequeue.testing import run_jobs, simulate_crash
 from tests.celery.helpers import get_job, run_all
 from tests.celery.shop.tasks import add, echo, fail, retry_until, total
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 @pytest.fixture

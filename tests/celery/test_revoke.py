@@ -11,7 +11,7 @@ from tests import tasks
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, retry_until, total
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 def test_revoke_cancels_a_pending_job_and_sends_the_signal(receive):

@@ -17,7 +17,7 @@ from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo
 from tests.support.helpers import DEADLINE, run_together, together
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 on_servers = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="SQLite has one writer at a time."
 )

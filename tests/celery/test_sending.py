@@ -16,6 +16,7 @@ from tests.celery.helpers import get_delay, get_job, run_all
 from tests.celery.shop.tasks import add, echo
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db,
     pytest.mark.filterwarnings(r"ignore:\s*The '(queue|priority)' task attribute"),
 ]

@@ -15,7 +15,7 @@ from django_leasequeue.testing import run_jobs
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import echo
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 LOADED = []
 
 

@@ -22,7 +22,7 @@ from tests.celery.helpers import get_job, needs_celery, run_all
 from tests.celery.shop.tasks import add, echo, fail, total
 from tests.support.helpers import DEADLINE, together
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 with_commits = pytest.mark.django_db(transaction=True)
 
 

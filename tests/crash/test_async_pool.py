@@ -19,10 +19,13 @@ from tests.support import documents
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.skipif(
-    connection.vendor != "postgresql" or USES_PSYCOPG2,
-    reason="Requires PostgreSQL's connection pool",
-)
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.skipif(
+        connection.vendor != "postgresql" or USES_PSYCOPG2,
+        reason="Requires PostgreSQL's connection pool",
+    ),
+]
 
 PAGE = (ROOT / "docs/reference/async.md").read_text()
 RECIPE = PAGE.partition("## Many jobs on few connections")[2].partition("\n## ")[0]

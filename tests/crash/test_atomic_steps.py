@@ -17,6 +17,8 @@ from tests.support.tasks import credit_tasks as tasks
 from tests.support.tasks.credit_tasks import COMMITTED, RECORDED, WRITTEN, count_calls
 from tests.support.workers import expire_leases
 
+pytestmark = pytest.mark.server
+
 SYNC, ASYNC = "credit_accounts", "acredit_accounts"
 sizes = pytest.mark.parametrize(
     ("task", "count"),

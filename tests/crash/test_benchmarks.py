@@ -21,6 +21,8 @@ from benchmarks.peers.system import load_system
 from tests.support.helpers import eventually
 from tests.support.processes import ROOT
 
+pytestmark = [pytest.mark.trial, pytest.mark.slow]
+
 
 def run_benchmark(benchmark, *options, **variables):
     result = subprocess.run(
@@ -51,7 +53,6 @@ def test_job_cost_benchmark():
     assert re.search(r"\n\| single \| this checkout( \| [\d,.]+){3}", table), table
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     not (ROOT / ".git").exists(),
     reason="Requires a Git checkout, to compare two commits",
@@ -63,14 +64,12 @@ def test_job_cost_benchmark_compares_each_kind_with_another_version(against):
     assert re.findall(r"(\w+) \| ratio(?: \| [\d.]+){3}", table) == list(KINDS)
 
 
-@pytest.mark.slow
 def test_disk_space_benchmark():
     options = ["--db", settings.DATABASE, "--n", "40", "--days", "2"]
     table = run_benchmark("disk_space", *options).stdout
     assert re.search(r"\n\| 2 \| 40 \| [\d.]+ \| [1-9]", table), table
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZATIONS)
 def test_optimizations_benchmark(name):
     if OPTIMIZATIONS[name].database != settings.DATABASE:
@@ -141,7 +140,6 @@ def test_peers_benchmark():
     settings.DATABASE != "postgres",
     reason="The other queues are compared on PostgreSQL",
 )
-@pytest.mark.slow
 def test_peers_limits_benchmark():
     options = ["--systems", "leasequeue", "--only", "limit 4|step"]
     options += ["--n", "100", "--seconds", "0.1", "--place", "far"]
@@ -155,7 +153,6 @@ def test_peers_limits_benchmark():
     settings.DATABASE != "postgres",
     reason="The other queues are compared on PostgreSQL",
 )
-@pytest.mark.slow
 def test_peers_waiting_benchmark():
     options = ["--only", "leasequeue, (threads$|async, pool)", "--processes", "1"]
     table = run_benchmark(
@@ -185,15 +182,12 @@ def test_dedup_storm_benchmark():
     assert int(cells[5]) >= 1
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(settings.DATABASE != "sqlite", reason="Always uses SQLite")
 def test_startup_benchmark():
     table = run_benchmark("startup", "--turns", "1", "--only", "migrate").stdout
     assert re.search(r"\n\| migrate( \| [\d.]+ s){2} \| [\d.]+ \| [1-9]", table), table
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="Requires Linux")
 def test_preload_benchmark():
     options = ["--turns=1", "--modules=5", "--memory-jobs=20", "--cpu-jobs=4"]
     result = run_benchmark("preload", "--db", settings.DATABASE, *options)
@@ -209,8 +203,6 @@ def test_preload_benchmark():
     assert re.search(r"\n\| memory \| runjobs \| 0\.\d+ \| at most 0.4", result.stdout)
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="Requires Linux")
 @pytest.mark.skipif(settings.DATABASE != "sqlite", reason="Always uses SQLite")
 def test_chaos_worker_tells_children_from_the_fork_server(tmp_path):
     with (

@@ -20,9 +20,12 @@ from tests.support.helpers import eventually
 from tests.support.tasks import connection_tasks
 from tests.support.workers import gate
 
-pytestmark = pytest.mark.skipif(
-    connection.vendor == "sqlite", reason="SQLite has no limit on connections"
-)
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.skipif(
+        connection.vendor == "sqlite", reason="SQLite has no limit on connections"
+    ),
+]
 SETTINGS = {"TASK_MODULES": [connection_tasks.__name__]}
 COUNT_SQL = {
     "postgresql": "SELECT COUNT(*) - 1 FROM pg_stat_activity "

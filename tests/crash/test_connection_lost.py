@@ -18,6 +18,8 @@ from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.scheduling import create_schedule
 
+pytestmark = pytest.mark.server
+
 LIST_SESSIONS_SQL = {
     "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() "
     "AND pid <> pg_backend_pid()",

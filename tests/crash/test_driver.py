@@ -8,6 +8,8 @@ from django.db import connection
 from tests.support.tasks.worker_tasks import get_driver_name
 from tests.support.workers import SETTINGS
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_tests_and_workers_use_the_selected_driver(worker_process, settings):

@@ -14,6 +14,8 @@ from tests.support.processes import freeze, thaw
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
 
+pytestmark = pytest.mark.server
+
 # A lease is renewed after a third of its duration, here every two seconds.
 SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 6, "SAFETY_BUFFER": 1}
 
@@ -24,6 +26,7 @@ def register_tasks():
         yield
 
 
+@pytest.mark.core
 def test_resumed_worker_discards_stale_outcome_and_takes_new_jobs(
     worker_process, announcement
 ):

@@ -15,6 +15,8 @@ from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
+pytestmark = pytest.mark.server
+
 SHORT_LEASE = {"LEASE": 12, "SAFETY_BUFFER": 1}
 # The "short" queue reduces the worker's statement timeout to 2 seconds (a sixth of the
 # shortest lease). The jobs keep a long lease, so that a busy machine doesn't cause them

@@ -13,6 +13,8 @@ from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture(autouse=True)
 def register_tasks():

@@ -13,6 +13,8 @@ from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import expire_leases, status_counts, with_worker_tasks
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture(autouse=True)
 def register_tasks():
@@ -20,6 +22,7 @@ def register_tasks():
         yield
 
 
+@pytest.mark.core
 def test_only_the_job_that_kills_its_process_fails(worker, announcement):
     """Three long jobs share the poison job's process. Jobs dispatched later are unaffected."""
     innocent = [

@@ -31,6 +31,8 @@ from tests.support.workers import (
     with_worker_tasks,
 )
 
+pytestmark = pytest.mark.server
+
 URL_VARIABLE = "LEASEQUEUE_TEST_POSTGRES_URL"
 # With this lease, the first renewal happens after 5 seconds.
 SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 15, "SAFETY_BUFFER": 0}

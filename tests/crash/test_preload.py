@@ -25,6 +25,8 @@ from tests.support.job_rows import row
 from tests.support.processes import is_alive, list_open_files, suspend
 from tests.support.tasks import timeout_tasks
 
+pytestmark = pytest.mark.server
+
 MODULE = "tests.support.tasks.preload_tasks"
 SETTINGS = {"TASK_MODULES": [MODULE]}
 ONE_JOB_PER_CHILD = ["--threads=1", "--async-tasks=1", "--max-jobs=1"]

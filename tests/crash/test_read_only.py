@@ -20,6 +20,8 @@ from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
+pytestmark = pytest.mark.server
+
 # When a run is notified that its lease can't be renewed, the safety buffer still remains.
 SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 12, "SAFETY_BUFFER": 4}
 

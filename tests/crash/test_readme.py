@@ -13,10 +13,13 @@ from tests.support import documents
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.skipif(
-    settings.DATABASE != "sqlite",
-    reason="The README's project uses SQLite; tests/manual runs its code on every database",
-)
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.skipif(
+        settings.DATABASE != "sqlite",
+        reason="The README's project uses SQLite; tests/manual runs its code on every database",
+    ),
+]
 
 
 @pytest.fixture

@@ -149,6 +149,7 @@ def run(start):
     return run
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("unpacked", releases_since("0.1.0"), indirect=True)
 def test_old_rows_survive_upgrade_and_old_workers_keep_working(
     start, announcement, monkeypatch, tmp_path
@@ -607,6 +608,7 @@ def test_old_worker_beside_a_timed_worker(
     assert {version for _, version in runs} == {"old", "new"}
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "unpacked", releases_since("0.2.0.dev0-eeaa279"), indirect=True
 )

@@ -16,6 +16,8 @@ from tests.support.processes import is_alive
 from tests.support.tasks import worker_tasks
 from tests.support.workers import expire_leases, with_worker_tasks
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture(autouse=True)
 def register_tasks():
@@ -134,6 +136,7 @@ def test_orphaned_child_releases_job_after_shutdown_timeout(worker, announcement
     assert (values["status"], values["recoveries"]) == (Status.PENDING, 0)
 
 
+@pytest.mark.core
 def test_job_of_killed_worker_is_recovered_when_lease_expires(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process = worker()
@@ -170,6 +173,7 @@ def test_idle_worker_recovers_expired_lease_automatically(worker, announcement):
     stop(process)
 
 
+@pytest.mark.core
 def test_killed_atomic_task_is_rolled_back_and_runs_again(worker, announcement):
     job = worker_tasks.write_then_wait.dispatch(announcement.path, "effect").job
     process = worker("--threads=1")

@@ -21,6 +21,8 @@ from tests.support.tasks.timeout_tasks import SETTINGS
 from tests.support.time_limits import SlowStatement
 from tests.support.workers import gate, options, status_counts
 
+pytestmark = pytest.mark.server
+
 # Tasks that can't be stopped by raising an exception in them.
 UNINTERRUPTIBLE_TASKS = [
     timeout_tasks.sleep_in_c,

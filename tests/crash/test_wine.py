@@ -1,6 +1,6 @@
 """README's commands, run by a Python for Windows under Wine.
 
-python3 -m tests --db sqlite -- tests/crash/test_wine.py
+python3 -m tests -- tests/crash/test_wine.py
 """
 
 import contextlib
@@ -21,6 +21,7 @@ from tests.support.processes import ROOT
 from tests.support.runner import system_packages, wine
 
 pytestmark = [
+    pytest.mark.trial,
     pytest.mark.slow,
     pytest.mark.skipif(settings.DATABASE != "sqlite", reason="README uses SQLite"),
     pytest.mark.skipif(

@@ -31,6 +31,8 @@ from tests.support.helpers import eventually, new_connection
 from tests.support.job_rows import claim
 from tests.tasks import add
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 ST_JOHNS = ZoneInfo("America/St_Johns")
 # In St. John's, 01:30 occurs twice on 2026-11-01, and 02:30 never occurs on 2026-03-08.
 DST_REPEATED = [

@@ -19,7 +19,7 @@ from django_leasequeue.models import Job, Step
 from tests.support.job_rows import claim, settle_with_retry, temporary_task
 from tests.support.statement_log import StatementLog
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 # fmt: off
 DATABASES =   ["postgres", "mysql",    "mariadb",  "sqlite"]

@@ -19,7 +19,10 @@ from tests.support.job_rows import capture_statements, claim
 from tests.support.many_jobs import insert_copies
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"], transaction=True)
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(databases=["default", "other"], transaction=True),
+]
 
 # With 100,000 rows, the tests take a few seconds on each database.
 ROWS = int(os.environ.get("LEASEQUEUE_TEST_UPGRADE_ROWS", "3000"))

@@ -1,7 +1,6 @@
 """Fixtures that run the selected cases in batches, because a worker is slow to start."""
 
 import functools
-import sys
 import traceback
 from importlib.util import find_spec
 
@@ -43,8 +42,8 @@ def get_missing_requirement(name):
 @pytest.fixture(scope="session")
 def run_batch():
     """Yield a cached function that runs a trial, and returns its observations and its log."""
-    if settings.DATABASE != "sqlite" or sys.platform != "linux":
-        pytest.skip("Reads /proc and has its own database, so it runs once, on Linux")
+    if settings.DATABASE != "sqlite":
+        pytest.skip("Has its own database, so it runs only once")
 
     @functools.cache
     def run(names, mode, ending):

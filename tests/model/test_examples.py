@@ -11,6 +11,8 @@ from tests.model import shrinking
 from tests.model.comparison import Comparison
 from tests.model.reference import Model, call
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 CONCURRENCY = [("k", 1)]
 CLAIM = call("claim", token=1, queues=["default"])
 SIGNAL = call("job_signal", job=1, name="a", value=7)

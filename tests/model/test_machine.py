@@ -67,7 +67,7 @@ class QueueStateMachine(RuleBasedStateMachine):
             self.comparison.step(call)
 
 
-@pytest.mark.timeout(1800)  # The full test matrix runs many seeds.
+@pytest.mark.timeout(1800)  # The release tier runs many seeds.
 def test_queue_matches_reference_model():
     for seed in range(FIRST_SEED, LAST_SEED + 1):
         try:

@@ -283,7 +283,7 @@ COMMITS = {release.name: release.commit for release in RELEASES}
 def releases_since(first):
     """Return the names of this release and all later ones, as parameters of a test.
 
-    All but the latest are slow, so that a new release doesn't lengthen the default run.
+    All but the latest are slow, so that a new release doesn't lengthen the full tier.
     """
     names = list(COMMITS)
     *older, latest = names[names.index(first) :]

@@ -50,6 +50,7 @@ def replace_import(match):
     )
 
 
+@pytest.mark.timeout(1200)  # Each case is a whole run of pytest.
 @pytest.mark.parametrize(
     ("release", "settings_module"),
     [

@@ -291,12 +291,12 @@ def nested_pytest_environment():
     """Return the environment variables for a pytest run that a test starts.
 
     The outer run's PYTEST_ADDOPTS would change the output and the selection, and its
-    PYTEST_XDIST_WORKER would make pytest-django rename the databases.
+    PYTEST_XDIST_WORKER or TOX_PARALLEL_ENV would make pytest-django rename the databases.
     """
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith("PYTEST_")
+        if not name.startswith(("PYTEST_", "TOX_"))
     }
 
 

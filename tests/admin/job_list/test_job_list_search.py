@@ -123,6 +123,7 @@ def test_name_and_value_are_also_searched_as_text(admin_client):
     assert list(search_results(admin_client, "a=42")) == jobs[::-1]
 
 
+@pytest.mark.server
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_documented_trigram_index_finds_jobs_of_any_age(admin_client, monkeypatch):
     [sql] = documents.blocks("sql", (ROOT / "docs/reference/admin.md").read_text())

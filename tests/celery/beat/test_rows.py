@@ -28,7 +28,7 @@ from tests.support.helpers import eventually
 
 pytest.importorskip("django_celery_beat", reason="`python3 -m tests` installs it.")
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 commits = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 DAY, HOUR, now, run_import = shared.DAY, shared.HOUR, shared.now, shared.run_import
 app, models = shared.app, shared.models

@@ -29,7 +29,10 @@ from tests.support.helpers import REPEAT_FACTOR, eventually
 from tests.support.processes import freeze, thaw
 from tests.support.workers import expire_leases
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 IS_SQLITE = settings.DATABASE == "sqlite"
 needs_server = pytest.mark.skipif(IS_SQLITE, reason="SQLite has no connection to cut.")
 

@@ -12,7 +12,10 @@ from tests.celery.shop.worker_tasks import announce, wait, wait_with_acks_late
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.workers import expire_leases
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 
 @pytest.fixture

@@ -13,6 +13,8 @@ import pytest
 
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.core
+
 SETTINGS = """
 SECRET_KEY = "test"
 INSTALLED_APPS = ["django_leasequeue", "shop"]

@@ -11,7 +11,7 @@ from tests import tasks
 from tests.support.databases import private_server
 from tests.support.job_rows import claim
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.slow

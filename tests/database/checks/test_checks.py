@@ -30,6 +30,8 @@ from tests.support.helpers import new_connection
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.server
+
 # The name of this app's last migration.
 LAST_MIGRATION = max(f.stem for f in ROOT.glob("django_leasequeue/migrations/0*.py"))
 

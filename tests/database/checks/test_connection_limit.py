@@ -30,6 +30,8 @@ from tests.support.factories import make_worker
 from tests.support.job_rows import temporary_task
 from tests.support.workers import options
 
+pytestmark = pytest.mark.server
+
 on_postgresql = pytest.mark.skipif(
     connection.vendor != "postgresql", reason="PostgreSQL only"
 )

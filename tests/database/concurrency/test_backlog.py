@@ -14,7 +14,7 @@ from tests.support.job_rows import claim
 from tests.support.shares import sweep
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 HOUR = 3600
 RATE = Rate("api", 2, per=HOUR)
 

@@ -33,6 +33,8 @@ from tests.support.job_rows import (
 from tests.support.token_guard import require_lease_token
 from tests.support.workers import expire_leases
 
+pytestmark = pytest.mark.server
+
 MINUTE = dt.timedelta(minutes=1)
 ERROR = {"message": "as asked"}
 

@@ -23,6 +23,8 @@ from tests.support.helpers import in_thread
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add, record_effect_atomically
 
+pytestmark = pytest.mark.server
+
 RATE = Rate("api", 1000, per=60)
 not_on_mysql = pytest.mark.skipif(
     connection.vendor == "mysql",

@@ -27,6 +27,8 @@ from tests.support.job_rows import (
 from tests.support.workers import expire_leases
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 # Rate windows are an hour long, so that the test's own duration doesn't matter.
 HOUR = 3600
 ONE_PER_HOUR, TWO_PER_HOUR = Rate("k", 1, per=HOUR), Rate("k", 2, per=HOUR)

@@ -11,6 +11,8 @@ from django_leasequeue.states import Blocked
 from tests.support.job_rows import capture_statements, claim, ids
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 HOUR = 3600
 RATE = Rate("api", 1000, per=HOUR)
 

@@ -13,6 +13,7 @@ from tests.support.job_rows import row
 from tests.tasks import add
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.skipif(
         settings.DATABASE not in ("mariadb", "mysql"), reason="MySQL and MariaDB only"

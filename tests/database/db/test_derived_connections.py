@@ -17,6 +17,7 @@ from tests.database.worker.connections.test_sessions import (
 )
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.usefixtures("options"),
 ]

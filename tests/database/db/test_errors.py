@@ -34,6 +34,8 @@ from tests.support.job_rows import (
     fake_retry_clock,
 )
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 transactional = pytest.mark.django_db(transaction=True)
 
 

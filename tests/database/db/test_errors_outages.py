@@ -6,6 +6,8 @@ from django.db import Error, connection, transaction
 from django_leasequeue import db
 from tests.support.helpers import new_connection
 
+pytestmark = pytest.mark.server
+
 
 def capture_error(call, *args):
     with pytest.raises(Error) as info, transaction.atomic():

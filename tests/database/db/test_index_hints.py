@@ -12,6 +12,8 @@ from django_leasequeue import cron, db
 from django_leasequeue.models import Job, Schedule
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 
 def select(jobs):
     return len(db.force_index(jobs))

@@ -17,6 +17,8 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
 from tests.support.job_rows import capture_statements, isolation
 
+pytestmark = pytest.mark.server
+
 transactional = pytest.mark.django_db(transaction=True)
 
 

@@ -33,7 +33,11 @@ from tests.support.notify_listeners import (
 from tests.support.workers import options
 from tests.tasks import add
 
-pytestmark = [pytest.mark.django_db(transaction=True), skip_with_psycopg2]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True),
+    skip_with_psycopg2,
+]
 # Longer than any test's timeout, so a sleep of this length only returns if it is interrupted.
 FOREVER_SECONDS = 10 * DEADLINE
 

@@ -21,7 +21,7 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 on_postgres = pytest.mark.skipif(
     connection.vendor != "postgresql", reason="PostgreSQL only"
 )

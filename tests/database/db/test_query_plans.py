@@ -44,7 +44,7 @@ from tests.support.query_plans import (
 )
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
 
 QUEUES = [f"q{number}" for number in range(8)]
 # A lane is a (queue, priority) pair. Each queue has two, and the `backlog` fixture adds two more.

@@ -39,7 +39,7 @@ from tests.support.job_rows import (
 from tests.support.workers import options
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 transactional = pytest.mark.django_db(transaction=True)
 HOUR = 3600
 FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)

@@ -27,7 +27,7 @@ from tests.support.many_jobs import insert_copies
 from tests.support.processes import ROOT
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
 changes_tables = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 APP = Job._meta.app_label
 

@@ -17,7 +17,10 @@ from django_leasequeue.db import transactions
 from django_leasequeue.models import Job
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 EXPORT = ("accounts", "0001_export")
 FUTURE = ("leasequeue", "9999_future")
 

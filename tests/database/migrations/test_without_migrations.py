@@ -13,7 +13,10 @@ from django_leasequeue.worker.connections.database_outage import (
 )
 from tests.support.databases.scratch_database import scratch_database
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 
 def test_database_without_migrations():

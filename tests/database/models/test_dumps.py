@@ -34,6 +34,8 @@ from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import create_schedule
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 MODELS = [*apps.get_app_config("leasequeue").get_models()]
 
 

@@ -21,7 +21,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import row
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
 
 
 def now():

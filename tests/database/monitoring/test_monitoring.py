@@ -18,6 +18,8 @@ from tests.support.job_rows import capture_statements, claim
 from tests.support.scheduling import INTERVAL, create_schedule
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 
 def get_queue_stats(name):
     [match] = [queue for queue in figures("default").queues if queue.name == name]

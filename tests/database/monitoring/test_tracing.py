@@ -24,7 +24,7 @@ from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import temporary_task
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 def order(request):

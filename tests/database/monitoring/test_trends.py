@@ -20,6 +20,8 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import capture_statements
 
+pytestmark = pytest.mark.server
+
 DAY = timedelta(days=1)
 
 

@@ -15,6 +15,8 @@ from django.core.paginator import EmptyPage, Paginator
 
 from django_leasequeue.models import Queue
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture
 def get(rf):

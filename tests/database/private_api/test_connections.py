@@ -23,6 +23,8 @@ from django_leasequeue.private_api import mysql, postgresql
 from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import together
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 on_postgresql = pytest.mark.skipif(
     connection.vendor != "postgresql", reason="PostgreSQL only"
 )

@@ -53,6 +53,8 @@ from tests import urls
 from tests.support.helpers import eventually
 from tests.support.tasks_framework import PACKAGE, TaskResult, task, task_backends
 
+pytestmark = pytest.mark.core
+
 
 def test_has_receivers_follows_connect_and_disconnect():
     def receiver(**kwargs):
@@ -164,6 +166,8 @@ def test_autoreloader_repeats_the_command_after_exit_code_3(monkeypatch):
         return mock.Mock(returncode=exit_codes.pop(0))
 
     monkeypatch.setattr("subprocess.run", run)
+    # Django requires a script, which the processes of pytest-xdist lack.
+    monkeypatch.setattr("sys.argv", [__file__])
     assert restart_with_reloader() == 1
     assert not autoreloader.is_started_by_autoreloader()
 

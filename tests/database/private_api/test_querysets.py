@@ -22,6 +22,8 @@ from django_leasequeue.worker.connections.database_outage import (
 )
 from tests.tasks import add
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 
 def test_table_hint_follows_the_table_in_every_select(django_assert_num_queries):
     Queue.objects.create(name="mail")

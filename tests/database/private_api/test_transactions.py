@@ -9,6 +9,8 @@ from django.test.utils import CaptureQueriesContext
 from django_leasequeue.models import Queue
 from django_leasequeue.private_api import transactions
 
+pytestmark = [pytest.mark.core, pytest.mark.server]
+
 
 @pytest.fixture
 def fresh(tmp_path):

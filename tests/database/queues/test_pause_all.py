@@ -35,7 +35,7 @@ from tests.support.workers import expire_leases, options
 from tests.tasks import add
 
 ALIASES = ["default", "other"]
-pytestmark = pytest.mark.django_db(databases=ALIASES)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=ALIASES)]
 commits = pytest.mark.django_db(transaction=True, databases=ALIASES)
 
 

@@ -18,6 +18,8 @@ from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.support.tasks import pausing
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 HOUR = 3600
 END = datetime(2049, 7, 1, 8, 0, 0, 123456, tzinfo=timezone(timedelta(hours=2)))
 

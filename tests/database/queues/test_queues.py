@@ -161,6 +161,7 @@ def test_claim_skips_paused_queue(queues, exclude, taken):
     assert claimed_queues == [name for name in taken if name == "mail"]
 
 
+@pytest.mark.server
 def test_uncommitted_pause_does_not_affect_claim(second_connection):
     """A claim neither waits for the uncommitted pause nor obeys it."""
     if second_connection.vendor == "sqlite":

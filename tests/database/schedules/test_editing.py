@@ -28,6 +28,8 @@ from tests.support.scheduling import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 
 def test_put_stores_the_first_tick():
     schedule = put_schedule(

@@ -35,6 +35,8 @@ from tests.support.scheduling import (
     put_schedule,
 )
 
+pytestmark = pytest.mark.server
+
 ADD_ARGS = {"args": [1, 2]}
 
 

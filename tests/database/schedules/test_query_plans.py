@@ -25,7 +25,7 @@ from tests.support.scheduling import (
     put_schedule,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 DUE = INTERVAL + HALF_INTERVAL
 
 

@@ -35,7 +35,7 @@ from tests.support.scheduling import (
 from tests.support.workers import options
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from tests.support.many_jobs import analyze, insert_copies
 from tests.support.query_plans import capture_query_plans
 from tests.support.shares import flood, keys, new_sweeper, run_one_by_one, sweep
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 WIDE = Concurrency("api", limit=10)
 
 

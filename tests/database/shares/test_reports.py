@@ -20,7 +20,7 @@ from tests.admin.pages import (
 from tests.database.management.commands.test_jobs import jobs  # noqa: F401
 from tests.support.factories import JobFactory, make_worker
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 TURN = datetime(2001, 6, 15, tzinfo=UTC)
 
 

@@ -32,7 +32,7 @@ from tests.support.shares import (
 )
 from tests.support.token_guard import require_lease_token
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)

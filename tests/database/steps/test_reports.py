@@ -40,7 +40,7 @@ from tests.support.long_work_reports import (
     order_task_fixture,  # noqa: F401
 )
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
 
 
 @pytest.fixture

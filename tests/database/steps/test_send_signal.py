@@ -16,7 +16,7 @@ from tests.support.long_work_reports import ask_every_other_day
 from tests.support.tasks import long_tasks as tasks
 from tests.support.tasks.long_tasks import DAY
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 @pytest.fixture(autouse=True)

@@ -25,6 +25,8 @@ from tests.support.job_rows import (
 )
 from tests.support.token_guard import require_lease_token
 
+pytestmark = pytest.mark.server
+
 DAY = 24 * 3600
 
 

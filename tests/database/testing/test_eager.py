@@ -23,7 +23,7 @@ from tests.support.job_rows import temporary_task
 from tests.support.tasks import testing_tasks as tasks
 from tests.support.tasks.testing_tasks import CALLS
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 EAGER = {**tasks.SETTINGS, "IMMEDIATE": "eager"}
 
 

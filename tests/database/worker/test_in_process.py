@@ -158,6 +158,7 @@ def test_missing_job_is_rejected():
         run_job(gone_pk)
 
 
+@pytest.mark.server
 def test_row_locked_by_other_session(monkeypatch):
     """The claim is retried for a limited time."""
     if not connection.features.has_select_for_update:

@@ -38,7 +38,7 @@ from tests.support.task_runs import TASK_NAME, registered_task
 from tests.support.timed_workers import HEADERS, TOKEN, call_view
 from tests.support.workers import status_counts
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 DOCS = (
     (ROOT / "docs/reference/deployment.md")
     .read_text()

@@ -28,7 +28,7 @@ from tests.support.job_rows import (
 from tests.support.workflows import finish
 from tests.tasks import add, fail
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 SUCCEEDED, FAILED = Succeeded("7"), Failed({"message": "as asked"})
 

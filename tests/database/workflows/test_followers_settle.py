@@ -11,7 +11,7 @@ from django_leasequeue.states import Blocked
 from tests.support.job_rows import capture_statements, claim, ids, row
 from tests.support.workflows import dispatch, finish, spec, states
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 SUCCEEDED = Succeeded("7")
 

@@ -20,7 +20,7 @@ from tests.support.job_rows import capture_statements, claim, ids, locked, row
 from tests.support.token_guard import require_lease_token
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 ERROR = {"message": "as asked"}
 FAILED = Failed(ERROR)

@@ -11,7 +11,7 @@ from django_leasequeue.workflows.resume_plan import ReadLimit, Workflow
 from tests.support.job_rows import capture_statements, expire
 from tests.support.workflows import dispatch, finish, pks, select, spec
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 def plan(*jobs, **options):

@@ -27,7 +27,7 @@ PRIVATE_MEGABYTES = {
     "python": 150,
 }
 # The environments of the tests include their share of the bytecode cache.
-VENV_MEGABYTES = {"celery packages": 30, "matrix packages": 1100, "test packages": 450}
+VENV_MEGABYTES = {"all packages": 1100, "test packages": 380, "tox": 30}
 
 
 def describe(installs):
@@ -43,11 +43,10 @@ def describe(installs):
         for kind, size in sizes.items()
     }
     rows = [(name, *known[name.partition(" (")[0]]) for name in installs]
+    width = max(map(len, installs))
     return "\n".join(
         [
             f"The tests install about {sum(size for _, size, _ in rows):,} MB:",
-            *(f"  {name:<32}{size:>6,} MB  {place}" for name, size, place in rows),
-            "With --db sqlite, they need no server. With --no-install, they skip the "
-            "programs that are missing.",
+            *(f"  {name:<{width}}{size:>7,} MB  {place}" for name, size, place in rows),
         ]
     )

@@ -45,14 +45,10 @@ class Interpreter:
     version: tuple[int, ...]
     # Whether it was built without profile-guided optimization, which is pyenv's default.
     is_slow: bool = False
-    has_mimalloc: bool = False
 
     @property
     def series(self):
         return "{}.{}".format(*self.version)
-
-    def __str__(self):
-        return ".".join(map(str, self.version))
 
 
 def ensure_server(name, *, install=True):
@@ -188,7 +184,8 @@ def list_missing_build_packages(python):
         missing.append("pkg-config")
     if not _has_client_library():
         missing.append("libmariadb-dev")
-    if not _has_headers(python):
+    # A Python that is yet to be installed will come with its headers.
+    if python and not _has_headers(python):
         missing.append(f"python{python.series}-dev")
     return missing
 
@@ -220,8 +217,7 @@ def install_from_conda(package, directory, *options):
 
 def _unpack(script, *arguments):
     arguments[-1].parent.mkdir(parents=True, exist_ok=True)
-    with bootstrap.APT_LOCK:
-        run_script(script, *arguments)
+    run_script(script, *arguments)
 
 
 def run_script(*command):
@@ -254,20 +250,20 @@ def _inspect_interpreter(path):
     script = (
         "import sys, sysconfig; print(*sys.version_info[:3], "
         "'--enable-optimizations' in str(sysconfig.get_config_var('CONFIG_ARGS')), "
-        "sysconfig.get_config_var('WITH_MIMALLOC'), sys.executable)"
+        "sys.executable)"
     )
     try:
         process = subprocess.run([path, "-c", script], capture_output=True, text=True)
     except OSError:
         return None
-    fields = process.stdout.split(maxsplit=5)
-    if process.returncode != 0 or len(fields) != 6:
+    fields = process.stdout.split(maxsplit=4)
+    if process.returncode != 0 or len(fields) != 5:
         return None
-    path = fields[5].strip()
+    path = fields[4].strip()
     # Only pyenv builds count as slow, because distributions optimize Python with other flags.
     is_slow = fields[3] == "False" and "pyenv" in path
     version = tuple(map(int, fields[:3]))
-    return Interpreter(path, version, is_slow, has_mimalloc=fields[4] == "1")
+    return Interpreter(path, version, is_slow)
 
 
 def _pyenv_interpreters(series):

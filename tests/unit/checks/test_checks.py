@@ -615,6 +615,7 @@ def test_w117_a_pool_smaller_than_the_threads(
     assert check_ids(check_database_settings()) == (["W117"] if warns else [])
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("database", [postgres, mysql, sqlite])
 def test_e118_autocommit_off(databases, database):
     """A worker would run jobs and commit nothing."""
@@ -623,6 +624,7 @@ def test_e118_autocommit_off(databases, database):
     assert (check_ids([found]), found.level) == (["E118"], django_checks.ERROR)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "level", ["repeatable read", "SERIALIZABLE", "read uncommitted"]
 )
@@ -635,6 +637,7 @@ def test_w106_mysql_isolation(databases, level):
     assert "binlog_format" in found.hint
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("options", [{}, {"isolation_level": "Read Committed"}])
 def test_mysql_read_committed(databases, options):
     """READ COMMITTED is accepted whether it's explicit or Django's default."""
@@ -642,6 +645,7 @@ def test_mysql_read_committed(databases, options):
     assert check_database_settings() == []
 
 
+@pytest.mark.server
 def test_mysql_isolation_left_to_the_server(databases):
     """Only the server knows its default level, so check_database_servers() queries it."""
     databases(default=mysql(isolation_level=None))

@@ -36,6 +36,7 @@ def test_wrong_runs_are_rejected(workload, runs, inserted, message):
         verify_runs(workload, runs, inserted)
 
 
+@pytest.mark.linux
 def test_proxy_delays_requests_and_counts_those_that_follow_a_reply():
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,

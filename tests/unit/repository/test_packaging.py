@@ -9,7 +9,7 @@ import zipfile
 import pytest
 
 from tests.support.processes import ROOT
-from tests.support.runner.matrix import DJANGO_BY_PYTHON
+from tests.support.runner.environments import DJANGO_BY_PYTHON
 
 
 @pytest.fixture(scope="module")

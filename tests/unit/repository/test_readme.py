@@ -11,7 +11,7 @@ from example_project import bootstrap
 from tests.support import documents
 from tests.support.databases.server_programs import DISPLAY_NAMES
 from tests.support.processes import ROOT
-from tests.support.runner import matrix
+from tests.support.runner import environments
 
 # Maps each command in the README to the test that covers it. CI also runs the demo and
 # test commands as written.
@@ -25,11 +25,11 @@ COMMANDS = {
 
 
 def test_versions_match_the_test_matrix():
-    for python, django in matrix.DJANGO_BY_PYTHON.items():
+    for python, django in environments.DJANGO_BY_PYTHON.items():
         assert re.search(
             rf"{django} on (Python )?([\d. and]+ )?{python}\b", documents.README
         )
-    for server in [*matrix.NEWEST_SERVERS, *matrix.OLDER_SERVERS]:
+    for server in [name for name in environments.DATABASES if "-" in name]:
         kind, _, series = server.partition("-")
         row = re.search(
             rf"^\| {DISPLAY_NAMES[kind]} \|[^|]+\|([^|]+)\|", documents.README, re.M
@@ -38,7 +38,7 @@ def test_versions_match_the_test_matrix():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     oldest = project["requires-python"].removeprefix(">=")
     assert f"Python {oldest} or newer" in documents.README
-    first, *_, last = sorted(matrix.DJANGO_BY_PYTHON.values())
+    first, *_, last = sorted(environments.DJANGO_BY_PYTHON.values())
     assert f"Django {first} to {last}" in documents.README
     for extra in re.findall(r'"\.\[(\w+)\]"', documents.README):
         assert extra in project["optional-dependencies"]
@@ -76,4 +76,4 @@ def test_the_test_command():
     command = [sys.executable, "-m", "tests", "--help"]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert process.returncode == 0
-    assert "Run the tests on every database" in process.stdout
+    assert "Run the quick, the full or the release tier" in process.stdout

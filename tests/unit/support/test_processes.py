@@ -2,9 +2,12 @@
 
 import os
 
+import pytest
+
 from tests.support import processes
 
 
+@pytest.mark.linux
 def test_process_that_exits_during_the_scan_is_skipped(monkeypatch):
     """The other processes are still reported."""
     own_task_dir, real = f"/proc/{os.getpid()}/task", os.scandir

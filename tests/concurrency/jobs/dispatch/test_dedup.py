@@ -54,6 +54,7 @@ def finish(job):
 # --- One dedup id, many callers
 
 
+@pytest.mark.core
 def test_concurrent_dispatches_add_one_job_per_dedup_id():
     """Of 32 concurrent callers, one adds the job and the others get that job back."""
     rounds, callers = 20 * REPEAT_FACTOR, 32
@@ -76,6 +77,7 @@ def test_concurrent_dispatches_add_one_job_per_dedup_id():
     assert Job.objects.count() == rounds
 
 
+@pytest.mark.core
 def test_concurrent_takeovers_add_one_job_per_dedup_id():
     """If the previous holder has finished, exactly one caller takes over its dedup id."""
     rounds, callers = 10 * REPEAT_FACTOR, 16
@@ -100,6 +102,7 @@ def test_concurrent_takeovers_add_one_job_per_dedup_id():
     assert Job.objects.count() == 2 * rounds
 
 
+@pytest.mark.core
 @requires_row_locks
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in a transaction"])
 @pytest.mark.parametrize("ends", ["commit", "rollback"])
@@ -392,6 +395,7 @@ def test_holder_claimed_before_replace_keeps_its_arguments(asked):
     assert after["next_args"] == ([3, 4] if asked.rerun else None)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
 def test_concurrent_replaces_keep_arguments_and_key_consistent(many):
     """The second caller changes the concurrency key after the first has read the holder."""

@@ -36,6 +36,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.core
+
 requires_no_row_locks = pytest.mark.skipif(
     "connection.features.has_select_for_update",
     reason="Requires SQLite's database-wide write lock",

@@ -15,6 +15,8 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import run_together
 from tests.support.job_rows import claim, expire_lease_during, ids, locked, row
 
+pytestmark = pytest.mark.core
+
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="SQLite has no row locks",

@@ -26,6 +26,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.core
+
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
     reason="SQLite has no row locks",

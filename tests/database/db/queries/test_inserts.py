@@ -11,6 +11,8 @@ from django_leasequeue.db.queries.inserts import fetch_inserted_ids
 from django_leasequeue.models import Job
 from tests.support.job_rows import capture_statements
 
+pytestmark = pytest.mark.server
+
 SAMPLE_ROWS = [
     {"task": "a", "args": [1, "ä"], "meta": {"x": [1, None]}, "dedup_id": "k%s"},
     {"task": "b", "kwargs": {"q": '"'}, "dedup_ttl": dt.timedelta(days=1, seconds=2)},

@@ -16,6 +16,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from tests.support.factories import JobFactory
 
+pytestmark = pytest.mark.server
+
 TRICKY_QUEUE_NAMES = [
     *[
         "a",

@@ -17,6 +17,8 @@ from tests import tasks
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim, ids, row
 
+pytestmark = pytest.mark.server
+
 # The trigger rejects any UPDATE or DELETE of the jobs in this group.
 REJECTED_GROUP = "refused"
 CREATE_TRIGGER_SQL = {

@@ -16,7 +16,10 @@ from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import eventually, in_thread, new_connection
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 VENDOR = connection.vendor
 # A migration that waits without a limit of its own fails the test instead of hanging.
 SET_TIMEOUT, SHOW_TIMEOUT, SESSION_ID = {

@@ -11,7 +11,10 @@ from django_leasequeue.checks.tables import check_tables
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import eventually, in_thread, new_connection
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 postgresql_only = pytest.mark.skipif(
     connection.vendor != "postgresql", reason="PostgreSQL only"
 )

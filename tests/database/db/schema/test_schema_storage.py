@@ -9,7 +9,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.operations import LeaveRoom, VacuumSooner
 from tests.support.helpers import new_connection
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 SCALE_FACTOR = "autovacuum_vacuum_scale_factor"

@@ -10,6 +10,7 @@ from django_leasequeue.models import Job
 from tests.support.old_snapshot import execute
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db,
     pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only"),
 ]

@@ -22,6 +22,7 @@ from tests.support.old_snapshot import (
 )
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True),
     pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only"),
 ]

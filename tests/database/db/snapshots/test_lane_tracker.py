@@ -27,6 +27,7 @@ from tests.support.old_snapshot import (
 from tests.tasks import add
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True),
     pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only"),
 ]

@@ -10,6 +10,8 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import new_connection
 from tests.support.old_snapshot import LONG_AGO, TrackingWorker, execute
 
+pytestmark = pytest.mark.server
+
 on_innodb = pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB only")
 
 

@@ -35,7 +35,10 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, new_connection
 from tests.support.many_jobs import analyze, insert_copies
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 THRESHOLD = 10
 DASHBOARD = "/admin/leasequeue/job/dashboard/?region"

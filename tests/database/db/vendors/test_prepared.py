@@ -26,6 +26,7 @@ from tests.support.job_rows import claim, override_connection_options, prepend_s
 from tests.tasks import add
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True),
     pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only"),
     skip_with_psycopg2,

@@ -19,6 +19,8 @@ from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
 
 

@@ -29,6 +29,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 DEDUP_FIELDS = {"dedup_id": "k", "dedup_hold": "finished"}
 LIMITED_QUEUE_SETTINGS = {
     "QUEUES": {"mail": {"CONCURRENCY": 2}, "video": {"CONCURRENCY": 1}}

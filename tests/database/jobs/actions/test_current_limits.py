@@ -14,6 +14,8 @@ from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
 
+pytestmark = pytest.mark.server
+
 HOUR = 3600
 
 

@@ -2,6 +2,7 @@
 
 import datetime as dt
 
+import pytest
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
@@ -13,6 +14,8 @@ from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table
 from tests.tasks import add
+
+pytestmark = pytest.mark.server
 
 LATER = DatabaseNow(dt.timedelta(minutes=5))
 BEFORE = DatabaseNow(-dt.timedelta(minutes=5))

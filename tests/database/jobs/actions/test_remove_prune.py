@@ -15,6 +15,8 @@ from tests.support.task_runs import make_context
 from tests.support.token_guard import require_lease_token
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 DAY = 24 * 3600
 # The registered task that JobFactory uses by default.
 REGISTERED_TASK = "tests.tasks.add"

@@ -17,6 +17,8 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row, table, temporary_task
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 FINAL_STATUSES = ["succeeded", "failed", "cancelled"]
 DEDUP_FIELDS = {"task": add.name, "dedup_hold": "finished"}
 # The only columns that a retry may change.

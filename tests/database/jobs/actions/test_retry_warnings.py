@@ -13,7 +13,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import expire
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import datetime as dt
 
+import pytest
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
@@ -11,6 +12,8 @@ from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table
+
+pytestmark = pytest.mark.server
 
 
 def test_run_now_makes_delayed_job_due():

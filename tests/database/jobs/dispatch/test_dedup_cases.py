@@ -12,6 +12,8 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
 
 

@@ -21,7 +21,7 @@ from tests.support.helpers import DEADLINE, together
 from tests.support.job_rows import claim, row
 from tests.tasks import add, record_run
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 DATABASE = settings.DATABASE
 # LEVELS maps (isolation level, innodb_snapshot_isolation) to the allowed results in two

@@ -289,6 +289,7 @@ def test_thousands_of_shuffled_ids(known):
     assert not Job.objects.filter(released_dedup_id__isnull=False).exists()
 
 
+@pytest.mark.server
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="SQLite has no row locks")
 def test_holders_are_locked_by_ascending_primary_key():
     """Each chunk is locked in one ordered statement, whatever the order of the specs."""

@@ -381,6 +381,7 @@ def test_rerun_survives_removal_of_job_during_dispatch(running):
         assert result.result(DEADLINE).added
 
 
+@pytest.mark.server
 @pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
 @pytest.mark.parametrize("option", ["rerun", "replace"])
 @pytest.mark.django_db(transaction=True)

@@ -45,7 +45,7 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add, record_run
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 DATABASE = settings.DATABASE
 requires_row_locks = pytest.mark.skipif(

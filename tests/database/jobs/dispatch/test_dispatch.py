@@ -29,6 +29,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 on_both = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 

@@ -14,6 +14,8 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row, table, temporary_task
 from tests.tasks import add, record_effect
 
+pytestmark = pytest.mark.server
+
 
 def dispatch(*args, task=add, **options):
     return Job.objects.dispatch(task, args or (1, 2), **options)

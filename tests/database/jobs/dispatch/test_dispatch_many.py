@@ -35,6 +35,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add, record_effect
 
+pytestmark = pytest.mark.server
+
 LARGE_BATCH_SIZE = 10_000
 
 

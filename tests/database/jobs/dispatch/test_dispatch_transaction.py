@@ -20,7 +20,11 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 
 def dispatch(*args, task=add, **options):

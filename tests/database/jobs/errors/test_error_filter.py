@@ -31,7 +31,7 @@ from tests.support.job_rows import claim, settle_with_retry
 from tests.support.many_jobs import analyze, insert_copies
 from tests.support.query_plans import capture_query_plans
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 def select(**conditions):

@@ -31,6 +31,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 
 def from_now(seconds):
     return DatabaseNow(dt.timedelta(seconds=seconds))

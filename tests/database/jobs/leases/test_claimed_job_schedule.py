@@ -16,6 +16,8 @@ from django_leasequeue.worker.supervisor.killed_runs import load_claimed_job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim
 
+pytestmark = pytest.mark.server
+
 TICK = datetime(2031, 7, 5, 3, 4, 5, 678901, tzinfo=UTC)
 
 

@@ -2,6 +2,7 @@
 
 import datetime as dt
 
+import pytest
 from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
@@ -12,6 +13,8 @@ from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table
+
+pytestmark = pytest.mark.server
 
 
 def force_release(*jobs):

@@ -23,6 +23,8 @@ from tests.support.job_rows import (
     table,
 )
 
+pytestmark = pytest.mark.server
+
 CAUSE_OF_DEATH = "killed by SIGKILL"
 
 

@@ -22,6 +22,8 @@ from tests.support.job_rows import (
     table,
 )
 
+pytestmark = pytest.mark.server
+
 
 def create_leased_job(token, **options):
     return JobFactory(leased=True, processing_token=token, **options)

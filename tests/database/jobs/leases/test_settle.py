@@ -38,6 +38,8 @@ from tests.support.job_rows import (
 )
 from tests.tasks import add
 
+pytestmark = pytest.mark.server
+
 ERROR = {
     "exception_class": "builtins.ValueError",
     "message": "as asked",

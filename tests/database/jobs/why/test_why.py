@@ -25,7 +25,7 @@ from tests.support.job_rows import capture_statements, claim, ids, temporary_tas
 from tests.support.processes import ROOT
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
 
 ADD = "tests.tasks.add"
 # The keys allowed in each cause's data, as documented in docs/reference/troubleshooting.md.

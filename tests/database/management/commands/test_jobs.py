@@ -642,6 +642,7 @@ JOB_TRAITS_BY_ACTION = {
 }
 
 
+@pytest.mark.server
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.skipif(settings.DATABASE == "sqlite", reason="SQLite has no row locks")
 @pytest.mark.parametrize("verb", JOB_TRAITS_BY_ACTION)

@@ -17,6 +17,8 @@ from django_leasequeue.utils.time_formats import format_local_time
 from tests.support.factories import JobFactory
 from tests.support.run_counts import report_runs
 
+pytestmark = pytest.mark.server
+
 HOUR = timedelta(hours=1)
 
 

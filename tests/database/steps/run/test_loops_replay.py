@@ -21,7 +21,7 @@ from django_leasequeue.testing import simulate_crash, simulate_shutdown
 from tests.models import Effect
 from tests.support.long_work import Service, create_rows, finish, job_of, outcomes
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 UNMARKED = Effect.objects.exclude(pid=7)
 
 

@@ -18,7 +18,7 @@ from tests.support.tasks import long_tasks as tasks
 from tests.support.token_guard import require_lease_token
 from tests.support.workers import expire_leases
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 @pytest.fixture(autouse=True)

@@ -17,6 +17,8 @@ from tests.models import Effect
 from tests.support.long_work import Service, create_rows, finish, job_of
 from tests.support.neutral_guesses import neutral_guesses
 
+pytestmark = pytest.mark.server
+
 NAMES = list("abcde")
 FAULTS = pytest.mark.parametrize(
     "fault",

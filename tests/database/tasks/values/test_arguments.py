@@ -27,7 +27,7 @@ from tests.support.job_rows import claim, temporary_task
 from tests.support.scheduling import INTERVAL, create_schedule, fire_schedule
 from tests.support.typed_values import ID, SCALARS, Color, Point, Size
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 EVERYTHING = {"list": SCALARS, "text": f'UUID("{ID}")', "nested": [{"id": ID}]}
 

@@ -23,7 +23,7 @@ from tests.support.job_rows import (
 )
 from tests.support.workers import options
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 JOB_QUERYSET_CLASS = type(Job.objects.none())
 
 

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from django_leasequeue import Rate
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Queue
@@ -10,6 +12,8 @@ from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.child.rate_forecast import will_rate_allow_a_job
 from tests import tasks
 from tests.database.jobs.why.test_obstacles import WORKER_OPTIONS
+
+pytestmark = pytest.mark.server
 
 HOUR = 3600
 

@@ -19,7 +19,7 @@ from tests.support.callers import caller
 from tests.support.helpers import DEADLINE, eventually, paused
 from tests.support.job_rows import claim
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 def send_report(task="t", seconds=0.1):

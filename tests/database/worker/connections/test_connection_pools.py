@@ -25,7 +25,7 @@ from django_leasequeue.worker.patches.install import install_patches
 from tests import tasks
 from tests.support.helpers import together
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 def call_in_thread(call):

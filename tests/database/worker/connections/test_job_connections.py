@@ -30,7 +30,7 @@ from tests.support.helpers import eventually, failing_statements, in_thread, tog
 from tests.support.task_runs import arun, run
 
 # Connections must be in autocommit mode, as in a worker, not in a test transaction.
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 ignore_fork_warning = pytest.mark.filterwarnings(
     "ignore:.*use of fork:DeprecationWarning"

@@ -23,7 +23,10 @@ from tests.support.databases.drivers import made_up_backend_pid
 from tests.support.helpers import in_thread
 from tests.support.time_limits import SlowStatement
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 postgresql = pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL")
 mysql = pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL and MariaDB")
 server = pytest.mark.skipif(connection.vendor == "sqlite", reason="Needs a server")

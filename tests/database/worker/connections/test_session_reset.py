@@ -39,7 +39,11 @@ from tests.models import Effect
 from tests.support.helpers import DEADLINE
 from tests.support.task_runs import make_claimed_job, make_context, registered_task, run
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 VENDOR = connection.vendor
 postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="PostgreSQL only")

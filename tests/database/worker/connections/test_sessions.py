@@ -33,7 +33,10 @@ from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.task_runs import make_claimed_job, run
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 
 @pytest.fixture(autouse=True)

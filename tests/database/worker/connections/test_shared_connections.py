@@ -30,6 +30,7 @@ from tests.support.workers import options
 from tests.tasks import add
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True),
     pytest.mark.skipif(
         connection.vendor == "sqlite", reason="Threads share no connections on SQLite"

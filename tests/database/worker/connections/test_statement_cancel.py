@@ -33,7 +33,10 @@ from tests.support.task_runs import (
 )
 from tests.support.time_limits import SlowStatement, manual_limit
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread
 from tests.support.job_rows import capture_statements, claim
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 SLEEP_SQL = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}
 SESSION_SETTINGS_SQL = {
     "postgresql": "SELECT current_setting('lock_timeout') || ' ' "

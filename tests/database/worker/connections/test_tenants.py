@@ -23,6 +23,7 @@ from tests.database.worker.connections.test_sessions import execute, in_worker
 from tests.support.task_runs import make_claimed_job, make_context, registered_task, run
 
 pytestmark = [
+    pytest.mark.server,
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite has no password"),
     pytest.mark.usefixtures("options"),

@@ -147,6 +147,7 @@ def test_no_job_starts_while_database_is_unreachable(working, announcement):
     assert {working.wait_for_outcome(job) for job in others} == {"succeeded"}
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "ending", ["commits", "checks", "checks, rolls back", "is atomic"]
 )

@@ -37,7 +37,7 @@ from tests.support.job_rows import (
 from tests.support.task_runs import make_context
 from tests.support.workers import expire_leases
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 QUERYSET = type(Job.objects.none())
 ERROR = {

@@ -17,7 +17,7 @@ from tests.support.helpers import eventually, in_thread
 from tests.support.task_runs import TASK_NAME, registered_task
 from tests.support.time_limits import SlowStatement
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 class SoftLimit(Exception):

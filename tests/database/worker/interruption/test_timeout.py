@@ -315,6 +315,7 @@ def test_several_runs_may_time_out_together():
     assert release.are_all_released
 
 
+@pytest.mark.server
 def test_locked_timed_out_job_is_not_released_with_the_others():
     if not connection.features.has_select_for_update:
         pytest.skip("SQLite has no row locks")

@@ -22,7 +22,7 @@ from tests.support.helpers import eventually, together
 from tests.support.task_runs import run
 from tests.support.tasks import program_tasks
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 NO_MARKS_WARNING = "doesn't let the worker mark the programs"
 
@@ -89,6 +89,8 @@ def test_fork_does_not_hang_a_popen_with_preexec_fn(worker_process, task):
     assert worker.wait() == 0
 
 
+@pytest.mark.linux
+@pytest.mark.core
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="The policy isn't patched")
 @pytest.mark.parametrize("command", ["runjobs", "shell"])
 def test_task_module_may_set_a_policy_and_import_system(

@@ -49,7 +49,7 @@ from tests.support.task_runs import (
     run_atomic_task,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 HAS_ROW_LOCKS = connection.features.has_select_for_update
 

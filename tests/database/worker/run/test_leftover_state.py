@@ -35,7 +35,7 @@ from tests.support.helpers import DEADLINE
 from tests.support.task_runs import arun, make_claimed_job, run
 from tests.support.time_limits import SlowStatement, manual_limit
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 needs_server = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="SQLite has no server"
 )

@@ -131,6 +131,7 @@ def test_writer_continues_after_failed_write(run, writer, monkeypatch):
     eventually(lambda: row(run.job)["progress"] == 2)
 
 
+@pytest.mark.server
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("name", TASKS)
 def test_progress_is_visible_while_the_task_runs(worker_process, announcement, name):

@@ -17,7 +17,7 @@ from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.task_runs import TASK_NAME, claim, make_context, registered_task
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 def run_next_job(function, **options):

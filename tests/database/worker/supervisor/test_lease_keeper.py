@@ -22,7 +22,7 @@ from tests.support.helpers import eventually, in_thread, paused
 from tests.support.job_rows import row
 from tests.support.workers import expire_leases
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 
 
 class RecordedEvents:

@@ -35,7 +35,7 @@ from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 VERY_LONG_SECONDS = 10 * DEADLINE
 HAS_CHANGE_MARKER = connection.vendor != "postgresql"
 requires_change_marker = pytest.mark.skipif(

@@ -12,7 +12,7 @@ from django_leasequeue.workflows.reports import group_list
 from tests.support.factories import JobFactory
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 
 def create_groups(*labels):

@@ -18,7 +18,7 @@ from tests.support.factories import JobFactory
 from tests.support.many_jobs import insert_copies
 from tests.tasks import add
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
 
 
 def dispatch(**options):

@@ -3,6 +3,8 @@
 import os
 from types import SimpleNamespace
 
+import pytest
+
 from django_leasequeue.worker.supervisor import child_process as children_module
 from django_leasequeue.worker.supervisor.child_process import (
     ChildProcess,
@@ -40,6 +42,7 @@ def test_memory_threshold_varies_between_children(monkeypatch):
     assert 20 < len(oversized_pids[0]) < 80
 
 
+@pytest.mark.linux
 def test_resident_memory_is_read_from_the_system():
     assert can_measure_memory()
     assert 5 * MIB < get_resident_memory_bytes(os.getpid()) < 8000 * MIB

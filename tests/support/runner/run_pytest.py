@@ -1,0 +1,120 @@
+"""Start the database server of a tox environment, and run pytest with each settings module.
+
+    python -m tests.support.runner.run_pytest ENVIRONMENT MARKERS [pytest's arguments]
+
+Tests whose path is among the arguments run whatever their markers.
+"""
+
+import os
+import shlex
+import subprocess
+import sys
+from itertools import pairwise
+from pathlib import Path
+
+from example_project import bootstrap
+from tests.support.databases import server_programs, servers
+from tests.support.runner import commands, reports
+from tests.support.runner.environments import Environment
+
+CELERY_TESTS = bootstrap.ROOT / "tests" / "celery"
+# The options of pytest whose value may be a path, but isn't a test to run.
+PATH_OPTIONS = {"-c", "-k", "--basetemp", "--deselect", "--ignore", "--junitxml"}
+NO_TESTS_EXIT_CODE = 5
+STOP_TIMEOUT_SECONDS = 60
+# Many tests mostly wait, so use more processes than CPUs, but leave the servers some connections.
+DEFAULT_PROCESSES = min((os.cpu_count() or 1) + 1, 6)
+
+
+def split_paths(arguments):
+    """Divide pytest's arguments into the paths or ids of tests, and the options."""
+    paths, options = [], []
+    for previous, word in pairwise(["", *arguments]):
+        exists = os.path.exists(word.partition("::")[0])
+        (paths if exists and previous not in PATH_OPTIONS else options).append(word)
+    return paths, options
+
+
+def plan_runs(markers, arguments):
+    """Map each settings module that is needed to pytest's arguments."""
+    paths, options = split_paths(arguments)
+    others, of_celery = [], []
+    for argument in paths or ["tests"]:
+        path = Path(argument.partition("::")[0]).resolve()
+        if path.is_relative_to(CELERY_TESTS):
+            of_celery.append(argument)
+        elif CELERY_TESTS.is_relative_to(path):
+            of_celery.append(str(CELERY_TESTS))
+            others += [argument, f"--ignore={CELERY_TESTS}"]
+        else:
+            others.append(argument)
+    runs = {"tests.settings": others, "tests.celery.settings": of_celery}
+    selection = ["-m", "slow or not slow" if paths else markers]
+    return {
+        module: [f"--ds={module}", *selection, *options, *tests]
+        for module, tests in runs.items()
+        if tests
+    }
+
+
+def run_pytest(arguments, variables, report):
+    """Run pytest in several processes, and return its exit code."""
+    python = [sys.executable, "-X", "dev"]
+    # Fill the bytecode cache, or each of the processes would compile the same modules.
+    exit_code = commands.call(
+        [*python, "-m", "pytest", *arguments, "--collect-only", "-qq"],
+        variables,
+        stop_timeout=STOP_TIMEOUT_SECONDS,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+    )
+    if exit_code == NO_TESTS_EXIT_CODE:
+        return exit_code
+    coverage = (
+        ["-m", "coverage", "run"] if "LEASEQUEUE_TEST_COVERAGE" in os.environ else []
+    )
+    options = [f"--junitxml={report}"]
+    processes = int(os.environ.get("LEASEQUEUE_TEST_PROCESSES", DEFAULT_PROCESSES))
+    if processes > 1:
+        options += [
+            # Unlike -n, this passes on Python's options.
+            f"--tx={processes}*popen//python={shlex.join(python)}",
+            # The tests of a file may share costly fixtures.
+            "--dist=loadfile",
+            # Keep the random order of the files.
+            "--no-loadscope-reorder",
+            # A new process would repeat the test that has ended its predecessor.
+            "--max-worker-restart=0",
+        ]
+    command = [*python, *coverage, "-m", "pytest", *options, *arguments]
+    return commands.call(command, variables, stop_timeout=STOP_TIMEOUT_SECONDS)
+
+
+def main(name, markers, *arguments):
+    database = Environment(name).database
+    programs = [] if database == "sqlite" else [server_programs.find(database)]
+    print(f"{name}: testing on {programs[0] if programs else 'SQLite'}", flush=True)
+    with servers.run_servers(programs) as running:
+        variables = servers.environment(running)
+        variables["LEASEQUEUE_TEST_DB"] = server_programs.server_kind(database)
+        exit_codes = {
+            run_pytest(run, variables, reports.RESULTS_DIR / name / f"{module}.xml")
+            for module, run in plan_runs(markers, arguments).items()
+        }
+    if exit_codes == {NO_TESTS_EXIT_CODE}:
+        return (
+            f"No test was selected. Without a path, only those marked {markers!r} are."
+        )
+    return 0 if exit_codes <= {0, NO_TESTS_EXIT_CODE} else 1
+
+
+if __name__ == "__main__":
+    servers.stop_on_signals()
+    try:
+        sys.exit(main(*sys.argv[1:]))
+    except server_programs.ServerMissing as missing:
+        sys.exit(f"{missing}. `python3 -m tests -e {sys.argv[1]}` installs it.")
+    except servers.ServerFailed as error:
+        sys.exit(str(error))
+    except KeyboardInterrupt:
+        sys.exit("Stopped.")
