@@ -7,7 +7,7 @@
     python3 -m tests --db mysql -- tests/database/jobs/leases/test_claim.py -k order
 
 Only Python is required. The command lists what is missing, installs it if it is permitted
-to, and runs the environments of tox.ini under .venv/, with private database servers.
+to, and runs the environments of tox.ini, with private database servers.
 Arguments after `--` are passed to pytest.
 """
 

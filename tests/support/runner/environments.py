@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from example_project import bootstrap
 
-# The `work_dir` of tox.ini.
-WORK_DIR = bootstrap.VENV_DIR / "tests"
+WORK_DIR = bootstrap.ROOT / ".tox"
 
 
 @dataclass(frozen=True)

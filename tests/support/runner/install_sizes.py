@@ -2,6 +2,7 @@
 
 from example_project import bootstrap
 from tests.support.databases import server_programs
+from tests.support.runner.environments import WORK_DIR
 
 # Approximate sizes on disk, in megabytes. Those of apt-get include all dependencies
 # that a minimal Debian lacks.
@@ -27,7 +28,8 @@ PRIVATE_MEGABYTES = {
     "python": 150,
 }
 # The environments of the tests include their share of the bytecode cache.
-VENV_MEGABYTES = {"all packages": 1100, "test packages": 380, "tox": 30}
+TOX_MEGABYTES = {"all packages": 1100, "test packages": 380}
+VENV_MEGABYTES = {"tox": 30}
 
 
 def describe(installs):
@@ -36,6 +38,7 @@ def describe(installs):
         "on the system, with apt-get": SYSTEM_MEGABYTES,
         f"in {server_programs.install_dir('')}": PRIVATE_MEGABYTES,
         f"in {bootstrap.VENV_DIR}": VENV_MEGABYTES,
+        f"in {WORK_DIR}": TOX_MEGABYTES,
     }
     known = {
         kind: (size, place)
