@@ -28,7 +28,7 @@ class LazyModule:
 def resolve_lazy_imports() -> None:
     """Run the imports in this package that PYTHON_LAZY_IMPORTS=all has put off so far."""
     seen: set[str] = set()
-    is_lazy = hasattr(sys, "get_lazy_imports") and sys.get_lazy_imports() == "all"
+    is_lazy = getattr(sys, "get_lazy_imports", lambda: None)() == "all"
     while is_lazy and (paths := set(sys.modules) - seen):
         seen |= paths
         for path in sorted(paths):
