@@ -54,6 +54,9 @@ def test_row_counts_started_jobs_by_kind(monkeypatch, settings, announcement):
             announce_then_wait_async.dispatch(announcement.path)
             for _ in range(4):
                 tasks.announce_then_wait.dispatch(announcement.path)
+            # A job counts as busy just before it starts, when a stop would still release it.
+            for _ in range(3):
+                announcement.wait()
             eventually(lambda: Job.objects.running().count() == 5)
             eventually(lambda: stored_usages() == [(2, 2, 3, 1)])
             worker.stop.request(StopLevel.GRACEFUL, "the test is done")
