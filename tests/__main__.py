@@ -192,7 +192,7 @@ def parse(arguments):
     add(
         "--require-all",
         action="store_true",
-        help="use all four databases, or those of --db, and fail if anything is missing",
+        help="use all four databases, or those of --db, and fail if one is missing",
     )
     add("--no-install", action="store_true", help="install no server or browser")
     add("--dry-run", action="store_true", help="only list what would be installed")
