@@ -15,8 +15,8 @@ from django_leasequeue import db
 from django_leasequeue.worker.connections import statement_timeout
 from django_leasequeue.worker.run import leftover_state
 from tests.support import field_counters, token_guard
+from tests.support.helpers import REPEAT_FACTOR, new_connection
 from tests.support.helpers import announcement as open_announcement
-from tests.support.helpers import new_connection
 from tests.support.processes import WorkerProcess
 
 pytest_plugins = ["tests.support.hung_tests"]
@@ -50,6 +50,7 @@ DB_MARKS_BY_DIRECTORY = {
 # is a slow test, except in the listed files.
 PRELOADED_DIRECTORIES = {"crash", "celery"}
 PRELOADED_BY_DEFAULT = {"crash/test_half_open.py", "crash/test_sigkill.py"}
+SLOW_TIMEOUT_SECONDS = 900
 
 
 def pytest_generate_tests(metafunc):
@@ -81,6 +82,10 @@ def pytest_collection_modifyitems(config, items):
             "django_db"
         ):
             item.add_marker(DB_MARKS_BY_DIRECTORY[directory])
+        # With more rounds, some tests try thousands of cases instead of a few.
+        may_be_slow = item.get_closest_marker("slow") or REPEAT_FACTOR > 1
+        if may_be_slow and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_SECONDS))
 
 
 def deselect_slow_tests(config, items):

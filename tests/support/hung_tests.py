@@ -11,7 +11,6 @@ import sys
 import pytest
 from pytest_timeout import is_debugging
 
-SLOW_TIMEOUT_SECONDS = 900
 # A process exits once a test has taken this multiple of its timeout.
 EXIT_FACTOR = 1.25
 STDERR = pytest.StashKey[int]()
@@ -21,12 +20,6 @@ EXIT_SECONDS = pytest.StashKey[float]()
 def pytest_configure(config):
     # During a test, pytest redirects the original file descriptor.
     config.stash[STDERR] = os.dup(sys.__stderr__.fileno())
-
-
-def pytest_collection_modifyitems(items):
-    for item in items:
-        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_SECONDS))
 
 
 def start_exit_timer(item):
