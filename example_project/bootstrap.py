@@ -41,7 +41,7 @@ def check_python():
         )
 
 
-def virtual_environment(name, *requirements, python=sys.executable):
+def virtual_environment(name, *requirements):
     """Create or reuse `.venv/NAME` with the requirements installed, and return its Python's path.
 
     The environment is recreated when pyproject.toml, the interpreter or the
@@ -49,11 +49,11 @@ def virtual_environment(name, *requirements, python=sys.executable):
     """
     directory = VENV_DIR / name
     program = directory / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
-    if is_up_to_date(name, *requirements, python=python):
+    if is_up_to_date(name, *requirements):
         return program
     shutil.rmtree(directory, ignore_errors=True)
     print(f"Making {directory.relative_to(ROOT)} ...", flush=True)
-    _create_venv(directory, python)
+    _create_venv(directory)
     pip = [program, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     # With pip's default timeout, a download that stalls for 15 seconds fails the install.
     timeout_option = ["--timeout", "120"]
@@ -61,19 +61,19 @@ def virtual_environment(name, *requirements, python=sys.executable):
         [*pip, *timeout_option, *requirements],
         f"pip could not install {' '.join(requirements)}",
     )
-    (directory / STAMP_NAME).write_text(_fingerprint(python, requirements))
+    (directory / STAMP_NAME).write_text(_fingerprint(requirements))
     return program
 
 
-def is_up_to_date(name, *requirements, python=sys.executable):
+def is_up_to_date(name, *requirements):
     """Return whether virtual_environment() would reuse `.venv/NAME`."""
     stamp = VENV_DIR / name / STAMP_NAME
-    return stamp.exists() and stamp.read_text() == _fingerprint(python, requirements)
+    return stamp.exists() and stamp.read_text() == _fingerprint(requirements)
 
 
-def can_create_venv(python):
+def can_create_venv():
     # Debian's python3 includes venv but lacks ensurepip, which venv needs.
-    return succeeds([python, "-c", "import ensurepip, venv"])
+    return succeeds([sys.executable, "-c", "import ensurepip, venv"])
 
 
 def apt_install(packages, purpose):
@@ -124,20 +124,18 @@ def _root_prefix():
     return None
 
 
-def _create_venv(directory, python):
-    if not can_create_venv(python):
-        version = output(
-            [python, "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
-        )
+def _create_venv(directory):
+    if not can_create_venv():
+        version = f"{sys.version_info.major}.{sys.version_info.minor}"
         apt_install([f"python{version}-venv"], "make virtual environments")
+    python = sys.executable
     _run([python, "-m", "venv", directory], f"{python} could not make {directory}")
 
 
-def _fingerprint(python, requirements):
-    version = output([python, "-c", "import sys; print(sys.version, sys.prefix)"])
+def _fingerprint(requirements):
     files = [ROOT / "pyproject.toml", *filter(os.path.isfile, requirements)]
     texts = [Path(file).read_text(encoding="utf-8") for file in files]
-    parts = [version, *requirements, str(ROOT), *texts]
+    parts = [sys.version, sys.prefix, *requirements, str(ROOT), *texts]
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()
 
 

@@ -1,7 +1,6 @@
 """Provide tox, and the Pythons, servers and other programs that its environments need."""
 
 import shutil
-import sys
 from functools import partial
 
 from example_project import bootstrap
@@ -100,7 +99,7 @@ class Installer:
             ):
                 installs.append("mysqlclient's build tools")
         if not bootstrap.is_up_to_date("tox", *TOX):
-            if not bootstrap.can_create_venv(sys.executable):
+            if not bootstrap.can_create_venv():
                 installs.append("python3-venv")
             installs.append("tox")
         return installs + [

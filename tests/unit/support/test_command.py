@@ -112,7 +112,7 @@ def test_missing_server_is_left_out_unless_required():
 
 
 def test_quick_tier_installs_only_python_packages(monkeypatch):
-    monkeypatch.setattr(bootstrap, "can_create_venv", lambda python: True)
+    monkeypatch.setattr(bootstrap, "can_create_venv", lambda: True)
     installs = create_installer().list_installs()
     assert installs == ["tox", "test packages (py313-django61-quick)"]
 
