@@ -67,7 +67,8 @@ class QueueStateMachine(RuleBasedStateMachine):
             self.comparison.step(call)
 
 
-@pytest.mark.timeout(1800)  # The release tier runs many seeds.
+# Allow time for shrinking, and for each seed.
+@pytest.mark.timeout(240 + 20 * (LAST_SEED - FIRST_SEED))
 def test_queue_matches_reference_model():
     for seed in range(FIRST_SEED, LAST_SEED + 1):
         try:
