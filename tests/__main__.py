@@ -188,11 +188,11 @@ def parse(arguments):
     add("-e", "--env", **names, help="only these environments of tox.ini")
     add("--checks", action="store_true", help="run the full tier")
     add("--matrix", action="store_true", help="run the release tier")
-    add("--coverage", action="store_true", help="measure and list the coverage")
+    add("--coverage", action="store_true", help="list the selected tests' coverage")
     add(
         "--require-all",
         action="store_true",
-        help="use all four databases, or those of --db, and fail if one is missing",
+        help="use all four databases unless other flags select fewer; fail if one is missing",
     )
     add("--no-install", action="store_true", help="install no server or browser")
     add("--dry-run", action="store_true", help="only list what would be installed")

@@ -13,8 +13,8 @@ from tests.support.databases.server_programs import DISPLAY_NAMES
 from tests.support.processes import ROOT
 from tests.support.runner import environments
 
-# Maps each command in the README to the test that covers it. CI also runs the demo and
-# test commands as written.
+# Maps each command in the README to the test that covers it. .ci/try-debian also runs the
+# demo and test commands as written.
 COMMANDS = {
     "python -m pip install .": "test_packaging.py builds what pip installs",
     "python manage.py migrate": "crash/test_readme.py",
