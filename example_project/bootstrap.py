@@ -144,13 +144,6 @@ def succeeds(command):
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
-def output(command):
-    """Return a command's standard output. Raise CalledProcessError if it fails."""
-    return subprocess.run(
-        command, capture_output=True, text=True, check=True
-    ).stdout.strip()
-
-
 def _run(command, error_message):
     """Run a command quietly. If it fails, raise CannotInstall with the end of its output."""
     process = subprocess.run(
