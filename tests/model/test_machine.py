@@ -5,8 +5,6 @@ LEASEQUEUE_TEST_SEEDS to another range, such as "500-900", to run others. A fail
 prints the shrunk sequence of calls, which should be added to test_examples.py.
 """
 
-import os
-
 import hypothesis
 import pytest
 from django.conf import settings
@@ -21,11 +19,9 @@ from hypothesis.stateful import (
 from tests.model.comparison import Comparison
 from tests.model.random_calls import FEATURES, RandomCalls
 from tests.model.shrinking import shrink
+from tests.support.helpers import get_seeds
 
-DEFAULT_SEEDS = "1-10" if settings.DATABASE == "sqlite" else "11-20"
-FIRST_SEED, LAST_SEED = map(
-    int, os.environ.get("LEASEQUEUE_TEST_SEEDS", DEFAULT_SEEDS).split("-")
-)
+SEEDS = get_seeds(default="1-10" if settings.DATABASE == "sqlite" else "11-20")
 SETTINGS = hypothesis.settings(
     # Run the empty example and one more. Further examples would mostly be mutations
     # that repeat the same calls, and find fewer bugs than a new seed.
@@ -67,14 +63,11 @@ class QueueStateMachine(RuleBasedStateMachine):
             self.comparison.step(call)
 
 
-# Allow time for shrinking, and for each seed.
-@pytest.mark.timeout(240 + 20 * (LAST_SEED - FIRST_SEED))
-def test_queue_matches_reference_model():
-    for seed in range(FIRST_SEED, LAST_SEED + 1):
-        try:
-            run_state_machine_as_test(
-                hypothesis.seed(seed)(QueueStateMachine), settings=SETTINGS
-            )
-        except Exception as error:
-            print(f"Seed {seed} failed.")
-            raise shrink(getattr(error, "calls", [])) or error from None
+@pytest.mark.parametrize("seed", SEEDS)
+def test_queue_matches_reference_model(seed):
+    try:
+        run_state_machine_as_test(
+            hypothesis.seed(seed)(QueueStateMachine), settings=SETTINGS
+        )
+    except Exception as error:
+        raise shrink(getattr(error, "calls", [])) or error from None

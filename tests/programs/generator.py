@@ -4,7 +4,6 @@ The programs stay within two limits of `context.each()`: no item leaves a variab
 later items, and nothing reads ahead.
 """
 
-import os
 from itertools import count
 from random import Random
 from typing import NamedTuple
@@ -44,11 +43,6 @@ class Scope(NamedTuple):
 
 def indent(lines):
     return [f"    {line}" for line in lines]
-
-
-def get_seeds(default):
-    first, last = os.environ.get("LEASEQUEUE_TEST_SEEDS", default).split("-")
-    return range(int(first), int(last) + 1)
 
 
 def generate(seed):

@@ -10,7 +10,8 @@ import pytest
 
 from tests.programs.comparison import check, list_single_faults
 from tests.programs.execution import FAULT_KINDS, Fault
-from tests.programs.generator import generate, get_seeds
+from tests.programs.generator import generate
+from tests.support.helpers import get_seeds
 
 SEEDS = get_seeds(default="1-7")
 

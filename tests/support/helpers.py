@@ -22,6 +22,12 @@ DEADLINE = 120
 REPEAT_FACTOR = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
 
 
+def get_seeds(default):
+    """Return the seeds in LEASEQUEUE_TEST_SEEDS or `default`, a range such as "1-10"."""
+    first, last = os.environ.get("LEASEQUEUE_TEST_SEEDS", default).split("-")
+    return range(int(first), int(last) + 1)
+
+
 def together(count, function, *, return_exceptions=False, timeout=2 * DEADLINE):
     """Call `function(0)` to `function(count - 1)` in threads that start simultaneously.
 

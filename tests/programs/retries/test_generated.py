@@ -10,7 +10,6 @@ import pytest
 
 from tests.programs.comparison import list_single_faults
 from tests.programs.execution import FAULT_KINDS, Fault
-from tests.programs.generator import get_seeds
 from tests.programs.retries.execution import (
     OUTAGES,
     check,
@@ -19,6 +18,7 @@ from tests.programs.retries.execution import (
     run_oracle,
 )
 from tests.programs.retries.generator import generate
+from tests.support.helpers import get_seeds
 
 # An outer loop without retry_failed warns even if its inner loop refills the variable.
 pytestmark = pytest.mark.filterwarnings("ignore:.* lacks the failures of the items")
