@@ -105,6 +105,8 @@ def list_other_tests(options):
         messages.append("the tests that need Linux. Run them in a Linux container.")
     if options.python and (options.checks or options.matrix):
         messages.append("the environments of other Python versions. Omit --python.")
+    if options.paths and options.tier == "quick" and not options.env:
+        messages.append("PostgreSQL, MySQL and MariaDB. Add --db or --require-all.")
     if options.paths or options.env or options.matrix:
         return messages
     if not options.checks:

@@ -201,6 +201,13 @@ def test_quick_tier_says_what_it_left_out(platform, monkeypatch, capsys):
     assert ("need Linux" in output) == (platform == "darwin")
 
 
+@pytest.mark.parametrize("arguments", [[], ["--db", "mysql"], ["--require-all"]])
+def test_run_of_a_path_says_if_it_left_out_the_servers(arguments, capsys):
+    summarize(parse([*arguments, "--", str(ROOT / "tests/concurrency")]), [], 0, 1)
+    output = capsys.readouterr().out
+    assert ("Left out: PostgreSQL, MySQL and MariaDB" in output) == (not arguments)
+
+
 def test_matrix_fails_for_a_test_that_every_run_skips(tmp_path, capsys):
     (tmp_path / "test_never.py").write_text("import pytest; pytest.importorskip('no')")
     (tmp_path / "test_some.py").write_text(
