@@ -64,7 +64,7 @@ def replace_import(match):
         for module in release.tests
     ],
 )
-def test_examples_still_work(release, settings_module, tmp_path):
+def test_examples_still_work(release, settings_module, tmp_path, pytestconfig):
     if settings_module == "tests.celery.settings":
         pytest.importorskip(
             "django_celery_beat", reason="`python3 -m tests` installs it."
@@ -75,6 +75,8 @@ def test_examples_still_work(release, settings_module, tmp_path):
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-pno:warnings"]
     # The import hook that rewrites assertions would bypass sitecustomize.py.
     command += ["--assert=plain"]
+    # The releases' own timeouts let a test hang for much longer.
+    command += [f"--timeout={pytestconfig.getini('timeout')}"]
     command += [f"--ds={settings_module}", f"--basetemp={tmp_path / 'tmp'}"]
     command += [f"--deselect=tests/{test}" for test in release.deselected]
     for test in release.tests[settings_module]:
