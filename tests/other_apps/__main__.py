@@ -72,7 +72,10 @@ def beside_a_worker():
     assert jobs.wait(DEADLINE)["succeeded"] == 2
     assert [job.status for job in jobs.all()] == ["succeeded", "succeeded"]
 
-    order = Order.objects.get(pk=responses[0]["order"])
+    # cachalot invalidates a table only after the commit that also finishes the job.
+    order_id = responses[0]["order"]
+    eventually(lambda: Order.objects.get(pk=order_id).state == "shipped")
+    order = Order.objects.get(pk=order_id)
     assert order.state == order.history.latest().state == "shipped"
     if settings.HAS_PGHISTORY:
         event = order.events.get(state="shipped")
