@@ -379,6 +379,9 @@ def _iter_stored_events(job: Job) -> Iterator[Event]:
                 with_name = _(
                     "Resumed with its workflow by %(by)s, for a new round of attempts."
                 )
+            elif kind == events.CANCEL_REQUESTED and "terminate" in data:
+                plain = _("Termination requested.")
+                with_name = _("Termination requested by %(by)s.")
             params = {
                 "by": data.get("by"),
                 "was": _format_previous_values(job, data.get("was")),
@@ -462,6 +465,12 @@ def _describe_job_release(data: dict[str, Any]) -> str:
             message_template = _(
                 "Released: %(worker)s was killed because another of its jobs did not stop at its "
                 "time limit."
+            )
+        case events.TERMINATED:
+            message_template = _("Terminated: %(worker)s was stopped to end this run.")
+        case events.OTHER_JOB_TERMINATED:
+            message_template = _(
+                "Released: %(worker)s was stopped to terminate another of its jobs."
             )
         case events.WORKER_STALLED:
             message_template = _("Released: %(worker)s had stalled and was replaced.")

@@ -242,15 +242,18 @@ class JobQuerySet(WorkerQuerySetMethods):
     # --- Actions on the jobs in a queryset
 
     @queryset_only
-    def cancel(self) -> CancelResult:
+    def cancel(self, *, terminate: bool = False) -> CancelResult:
         """Cancel the pending jobs in this queryset, and ask the running ones to stop.
 
-        A running job stops when its task next checks for cancellation. Returns a
-        CancelResult that lists which jobs were cancelled, asked to stop, locked by
-        another transaction, or already finished. Available only on a queryset.
+        A running job stops when its task next checks for cancellation. With
+        `terminate=True`, a task that doesn't stop is ended by replacing its process, which
+        affects the other jobs in that process as a deploy does.
+
+        Returns a CancelResult that lists which jobs were cancelled, asked to stop, locked
+        by another transaction, or already finished. Available only on a queryset.
         """
         selection = self._select_jobs()
-        rows, result = selection.rows, cancel.cancel(selection)
+        rows, result = selection.rows, cancel.cancel(selection, terminate)
         log_job_changes(
             rows.db, cancelled=result.cancelled, cancel_requested=result.requested
         )
@@ -259,9 +262,9 @@ class JobQuerySet(WorkerQuerySetMethods):
         return result
 
     @queryset_only
-    async def acancel(self) -> CancelResult:
+    async def acancel(self, *, terminate: bool = False) -> CancelResult:
         """See cancel()."""
-        return await sync_to_async(self.cancel)()
+        return await sync_to_async(self.cancel)(terminate=terminate)
 
     @queryset_only
     def retry(self, *, outdated: bool | None = None, warn: bool = True) -> RetryResult:

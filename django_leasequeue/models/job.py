@@ -400,20 +400,20 @@ class Job(models.Model):
         return rows.values_list("group_wait__group", flat=True).first()
 
     @alters_data
-    def cancel(self) -> bool:
+    def cancel(self, *, terminate: bool = False) -> bool:
         """Cancel this job or, if it is running, ask it to stop. See `JobQuerySet.cancel`.
 
         Returns False if the job had already finished or its row is locked or gone, otherwise
         True. Refreshes the instance if the row still exists.
         """
-        result = self._get_single_job_queryset().cancel()
+        result = self._get_single_job_queryset().cancel(terminate=terminate)
         self._refresh_if_exists()
         return self.pk in result.cancelled | result.requested
 
     @alters_data
-    async def acancel(self) -> bool:
+    async def acancel(self, *, terminate: bool = False) -> bool:
         """See cancel()."""
-        return await sync_to_async(self.cancel)()
+        return await sync_to_async(self.cancel)(terminate=terminate)
 
     @alters_data
     def retry(self, *, warn: bool = True) -> None:

@@ -549,6 +549,10 @@ class PipeToSupervisor:
         message = {"do": "stack", "request": request_id, "reply": reply}
         self._sender.send(message, _STACK_SEND_TIMEOUT_SECONDS)
 
+    def report_terminating(self) -> None:
+        """Answer a "terminate" message, to show that this child is able to exit by itself."""
+        self._sender.send({"do": "terminating"})
+
     def report_source_file_changed(self, path: str) -> None:
         """Report that a source file of the project has changed."""
         self._sender.send({"do": "changed", "path": path[-1000:]})

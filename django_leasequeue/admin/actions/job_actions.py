@@ -32,6 +32,7 @@ from django_leasequeue.admin.actions.action_descriptions import (
     JobAction,
     JobIdsByOutcome,
 )
+from django_leasequeue.admin.actions.cancel_form import JobCancelForm
 from django_leasequeue.admin.actions.change_form import JobChangeForm
 from django_leasequeue.admin.base import (
     AnnotatedJob,
@@ -57,6 +58,8 @@ MAX_JOBS_PER_ACTION = 10_000
 # Maximum number of entries in a summary: job ids in a result message, or rows in the
 # confirmation page's table of tasks.
 MAX_ITEMS_IN_SUMMARY = 20
+
+ActionForm = JobCancelForm | JobChangeForm
 
 
 def _make_changelist_action(
@@ -275,12 +278,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
         ids: list[int],
         data: QueryDict | None = None,
         job: AnnotatedJob | None = None,
-    ) -> JobChangeForm | None:
+    ) -> ActionForm | None:
         """Return the action's input form, or None if it needs no input.
 
         `data` is the POST data, if any. `job` is given when the action applies to a
         single job.
         """
+        # Terminating a job takes other jobs from their worker.
+        if job_action is CANCEL_ACTION and self.has_release_permission(request):
+            return JobCancelForm(data)
         if job_action.form is None:
             return None
         can_view_data = self.has_see_arguments_permission(request)
@@ -288,7 +294,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return job_action.form(data, jobs, ids, job=job, can_view_data=can_view_data)
 
     def _validate_action_form(
-        self, request: HttpRequest, form: JobChangeForm | None
+        self, request: HttpRequest, form: ActionForm | None
     ) -> bool:
         """Return True if there is no form or it is valid. Otherwise show an error message."""
         if form is None or form.is_valid():
@@ -303,7 +309,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         job_action: JobAction,
         jobs_by_id: dict[int, Any],
         *,
-        form: JobChangeForm | None,
+        form: ActionForm | None,
         back_url: str,
         is_truncated: bool = False,
         is_partial: bool = False,
@@ -330,6 +336,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         order = [*(value for value in Status.values if value in status_counts)]
         order += sorted(status_counts.keys() - set(order))
         unknown = _("not changed: its status is from a newer release")
+        if job_action is CANCEL_ACTION and not status_counts[Status.RUNNING]:
+            form = None
         crumbs = self._get_breadcrumbs(subtitle)
         context = {
             **self.get_page_context(request, job_action.title, *crumbs),
@@ -382,7 +390,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         request: HttpRequest,
         job_action: JobAction,
         ids: list[int],
-        form: JobChangeForm | None,
+        form: ActionForm | None,
         matching: QuerySet[Job] | None = None,
         error_filter: ErrorFilter | None = None,
     ) -> JobIdsByOutcome:

@@ -1,12 +1,13 @@
 """Cancel jobs.
 
 A pending job is cancelled immediately. A running job gets a cancel request, and ends
-when its run stops.
+when its run stops. If the request is to terminate the job, its supervisor stops the run.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Collection
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -31,6 +32,8 @@ from django_leasequeue.jobs.rows.events import (
     CANCEL_REQUESTED,
     CANCELLED,
     build_user_event_update,
+    build_user_event_update_per_job,
+    is_termination_requested,
 )
 from django_leasequeue.jobs.rows.row_updates import (
     CLEAR_RERUN_REQUEST,
@@ -61,7 +64,7 @@ class CancelResult(NamedTuple):
     gone: set[int]
 
 
-def cancel(selection: JobSelection) -> CancelResult:
+def cancel(selection: JobSelection, terminate: bool = False) -> CancelResult:
     """Cancel the selected jobs and return a CancelResult.
 
     A running job is only asked to stop. If the caller is in a transaction, that request
@@ -74,7 +77,7 @@ def cancel(selection: JobSelection) -> CancelResult:
     for batch in sorted_id_batches(result.requested):
         try:
             deferred_writes.defer_until_commit(
-                rows, partial(_request_cancel, rows), batch
+                rows, partial(_request_cancel, rows, terminate), batch
             )
         except Error as error:
             if not db.is_lock_timeout(error, connections[rows.db]):
@@ -121,30 +124,41 @@ def _cancel_batch(
     )
 
 
-def _request_cancel(rows: QuerySet[Job], ids: set[int]) -> None:
+def _request_cancel(rows: QuerySet[Job], terminate: bool, ids: set[int]) -> None:
     """Ask the running jobs in `ids` to stop, and cancel any that have become pending again."""
-    keys = write_with_retries(rows, partial(_write_cancel_requests, rows, sorted(ids)))
+    write = partial(_write_cancel_requests, rows, terminate, sorted(ids))
+    keys = write_with_retries(rows, write)
     slots.wake_waiting_jobs_on_commit(rows, keys)
 
 
-def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> Counter[str]:
+def _write_cancel_requests(
+    rows: QuerySet[Job], terminate: bool, ids: list[int]
+) -> Counter[str]:
     """Write the requests, and return the concurrency keys of the cancelled jobs."""
     # Wait for locked rows instead of skipping them. A worker may be requeuing or
     # claiming one of these jobs right now, and that job would otherwise miss its
     # cancellation.
     unfinished = Q(status__in=UNFINISHED_STATUSES)
-    statuses = rows.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
+    statuses = rows.values_list(
+        "pk", "status", "concurrency_key", "claims", DATABASE_NOW
+    )
     keys: Counter[str] = Counter()
     locked = db.lock_rows_still_matching(statuses, ids, unfinished)
     pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
-    running = [pk for pk, status, *_ in locked if status == Status.RUNNING]
+    running = {
+        pk: claims for pk, status, _, claims, _ in locked if status == Status.RUNNING
+    }
     now: Any = locked[0][-1] if locked else None
     if pending:
         changes = _build_cancel_columns(now)
         db.filter_by_ids(rows, pending, status=Status.PENDING).update(**changes)
-        keys.update(key for pk, _, key, _ in locked if pk in pending and key)
+        keys.update(key for pk, _, key, *_ in locked if pk in pending and key)
     if running:
         changes = _build_cancel_request_columns(now)
+        if terminate:
+            # The event outlasts this run, so the claim count keeps it from ending a later one.
+            details = {pk: {"terminate": claims} for pk, claims in running.items()}
+            changes |= build_user_event_update_per_job(CANCEL_REQUESTED, now, details)
         db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
     return keys
 
@@ -174,3 +188,17 @@ def get_cancel_requests(
         if token is not None:
             ids_by_token[token].add(pk)
     return ids_by_token
+
+
+def get_termination_requests(
+    rows: QuerySet[Job], ids: Collection[int]
+) -> set[tuple[UUID, int]]:
+    """Return (claim token, job id) for the jobs in `ids` whose current run must be terminated."""
+    jobs = db.filter_by_ids(rows, ids).order_by()
+    return {
+        (token, pk)
+        for token, pk, events, claims in jobs.values_list(
+            "processing_token", "pk", "events", "claims"
+        )
+        if token is not None and is_termination_requested(events, claims)
+    }

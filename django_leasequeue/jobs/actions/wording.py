@@ -81,6 +81,13 @@ CANCEL = Action(
         **_COMMON_RESULT_MESSAGES,
     },
 )
+# Shown before a user confirms cancel(terminate=True).
+TERMINATION_WARNING = gettext_noop(
+    "Terminating a running job replaces its worker process, as a deploy does. The other jobs "
+    "in that process get the shutdown timeout to finish, and are then interrupted and run "
+    "again. Celery tasks without acks_late, and tasks that refuse to be redelivered, fail "
+    "instead."
+)
 RETRY = Action(
     gettext_noop("Retry"),
     "retry",

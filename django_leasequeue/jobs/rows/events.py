@@ -29,6 +29,7 @@ from django_leasequeue.tasks import origins
 MAX_REASON_SIZE = (500, 1500)
 # Event kinds. An event caused by a user also records its origin, as `by`.
 CANCELLED = "cancelled"
+# After cancel(terminate=True), the event's `terminate` is the job's `claims` at that time.
 CANCEL_REQUESTED = "cancel_requested"
 SUPERSEDED = "superseded"
 EXPIRED = "expired"
@@ -50,6 +51,8 @@ CHANGED = "changed"
 RELEASED = "released"
 WORKER_SHUTDOWN = "worker_stops"
 OTHER_JOB_TIMED_OUT = "neighbour_timeout"
+TERMINATED = "terminated"
+OTHER_JOB_TERMINATED = "neighbour_terminated"
 WORKER_STALLED = "worker_stalled"
 LEASE_LOST = "lease_lost"
 RELEASED_MANUALLY = "by_hand"
@@ -171,6 +174,11 @@ def get_result_not_stored_reason(events: str | None, round: int) -> str:
 def had_stalled_worker(events: str | None) -> bool:
     """Return whether an event shows that the job was released from an unresponsive worker."""
     return any(entry.get("why") == WORKER_STALLED for entry in parse_events(events))
+
+
+def is_termination_requested(events: str | None, claims: int) -> bool:
+    """Return whether an event asks to terminate the run that has this claim count."""
+    return any(entry.get("terminate") == claims for entry in parse_events(events))
 
 
 def may_have_been_signalled(events: str | None) -> bool:

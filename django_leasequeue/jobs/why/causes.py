@@ -441,9 +441,18 @@ def _explain_superseded_job(job: Job) -> list[Cause]:
 
 
 def _explain_cancel_request(diagnostics: JobDiagnostics) -> list[Cause]:
-    at = diagnostics.job.cancel_requested_at
-    if at is None:
+    job = diagnostics.job
+    if (at := job.cancel_requested_at) is None:
         return []
+    if events.is_termination_requested(job.events, job.claims):
+        sentence = _(
+            "It is being terminated. Its process is stopped once the other jobs there have "
+            "finished, at the latest after the shutdown timeout. A worker without a supervisor, "
+            "or of release 0.3.0 or earlier, only asks the task to stop."
+        )
+        return [
+            Cause(CauseKind.CANCEL_REQUESTED, sentence, {"at": at, "terminate": True})
+        ]
     sentence = _(
         "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
         "Otherwise it runs to completion, and is cancelled unless it succeeds."

@@ -179,6 +179,13 @@ def add_action_arguments(subcommand: ActionSubcommand, parser: ArgumentParser) -
             help="Whether to retry jobs that expired or were replaced by a newer job. By "
             "default they are retried, with a warning.",
         )
+    if subcommand.action is wording.CANCEL:
+        parser.add_argument(
+            "--terminate",
+            action="store_true",
+            help="Also stop running jobs that don't check for cancellation. "
+            + wording.TERMINATION_WARNING,
+        )
     add_filter_arguments(parser, limit=MAX_JOBS_PER_ACTION)
     parser.add_argument(
         "--yes", action="store_true", help="Don't ask for confirmation."
@@ -202,6 +209,8 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     if subcommand.options:
         _validate_new_values(context, options, selected)
         options["let_expire"] = True
+    if context.arguments.get("terminate"):
+        options["terminate"] = True
     if action is wording.RETRY and not context.arguments["outdated"]:
         _omit_or_report_outdated_jobs(context, selected)
     if action is wording.RETRY:
@@ -379,6 +388,8 @@ def _ask_for_confirmation(
         context.stdout.write_text(f"{plural(others, 'job')} of other tasks and queues")
     if action is wording.RETRY:
         _warn_about_cancelled_followers(context, selected)
+    if context.arguments.get("terminate"):
+        context.stdout.write_text(wording.TERMINATION_WARNING)
     status_counts = Counter(job.status for job in selected.values())
     parts = ", ".join(
         f"{number} {status}" for status, number in sorted(status_counts.items())

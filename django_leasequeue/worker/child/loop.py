@@ -588,6 +588,8 @@ class WorkerLoop:
     def _close_executor(self) -> int:
         """Store the last outcomes; return the number of jobs and callbacks still running."""
         is_deadlocked = self._stop_state.reason == _DEADLOCK_REASON
+        runs = self._held_runs.get_unfinished_runs()
+        terminated = sum(run.is_terminated for run in runs)
         unfinished = self._executor.abandon_running_jobs(
             release=is_deadlocked
             or not self._supervisor_link.are_jobs_released_on_exit,
@@ -607,14 +609,14 @@ class WorkerLoop:
             self._dependency_checker.run_if_due()
         if unfinished and is_deadlocked:
             logger.warning("Releasing the remaining jobs: %s.", _DEADLOCK_REASON)
-        elif unfinished:
+        elif (late := unfinished - terminated) > 0:
             logger.warning(
                 "Releasing jobs that did not finish in time (%s): %s. They will start "
                 "over. To keep their progress, use steps or context.each(), or raise "
                 "--shutdown-timeout.",
                 self._stop_state.reason,
-                unfinished,
-                extra={"jobs": unfinished},
+                late,
+                extra={"jobs": late},
             )
         return unfinished + running_callbacks
 

@@ -43,6 +43,8 @@ class Run:
     outcome_label: str | None = None
     # Whether the outcome is decided, because the task ended or the job was released.
     is_outcome_decided: bool = False
+    # Whether this process is stopping in order to end the run, and so must not wait for it.
+    is_terminated: bool = False
     # Whether outcome_writes.py has sent a COMMIT, whose reply may have been lost.
     may_have_committed: bool = False
     # Whether the loss of its lease has been logged.
@@ -152,6 +154,7 @@ class HeldRuns:
             or run.stored_outcome is not None
             or run.job.has_valid_lease
             for run in self.get_runs_without_locking()
+            if not (run.is_terminated and run.needs_lease)
         )
 
     def add_killed_run(self, killed: KilledRun) -> None:
@@ -255,7 +258,7 @@ class HeldRuns:
                     logger.info,
                     run.job,
                     " was asked to cancel. If the task does not check for cancellation, it runs "
-                    "to completion.",
+                    "to completion, unless it is terminated.",
                 )
 
     def log_expired_leases(self) -> None:

@@ -84,6 +84,10 @@ class ChildProcess:
         self.has_finished_any_job = self.is_retiring = self.was_replaced = False
         # Whether the child is being replaced because one of its jobs timed out.
         self.is_replaced_due_to_timeout = False
+        # The jobs that the child is being stopped to terminate, and the number of messages
+        # about them that it has not answered.
+        self.terminated_jobs: set[JobKey] = set()
+        self.unanswered_terminations = 0
         # The time by which the child must have exited or else is killed, and whether it
         # was killed.
         self.exit_deadline: float | None = None

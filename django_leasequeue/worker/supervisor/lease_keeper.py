@@ -18,6 +18,7 @@ from uuid import UUID
 from django.db import connections
 
 from django_leasequeue import clock, db
+from django_leasequeue.jobs.actions.cancel import get_termination_requests
 from django_leasequeue.jobs.leases.claimed_job import LeaseTerms
 from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.models import Job
@@ -65,6 +66,9 @@ class LeaseKeeperListener(Protocol):
     def on_cancel_requested(self, child: Any, token: UUID, ids: set[int]) -> None:
         """Called when someone has asked to cancel the jobs in `ids`, repeatedly until they end."""
 
+    def on_termination_requested(self, child: Any, jobs: set[tuple[UUID, int]]) -> None:
+        """Called after on_cancel_requested() for the jobs whose runs must be terminated."""
+
     def on_stack_requested(
         self, child: Any, token: UUID, job_id: int, request_id: int
     ) -> None:
@@ -105,6 +109,8 @@ class LeaseKeeper:
             is_needed=leases.get_children_by_token,
             backs_off=False,  # has_lost_database must notice the end of an outage.
         )
+        # The ids of the jobs that had a cancel request at the latest poll.
+        self._cancel_requested_ids: set[int] = set()
         self._stack_relay = StackRelay(database, leases, listener.on_stack_requested)
         chores = [self._cancel_poll, heartbeat, self._stack_relay]
         self._chores = ChoreList(filter(None, chores))
@@ -156,6 +162,7 @@ class LeaseKeeper:
         timed_out_runs: Sequence[TimedOutRun] = (),
         started_jobs: Set[tuple[UUID, int]] = frozenset(),
         stalled_jobs: Set[tuple[UUID, int]] | None = None,
+        terminated_jobs: Set[tuple[UUID, int]] = frozenset(),
     ) -> None:
         """Schedule the release of all jobs that an exited child process still held.
 
@@ -171,6 +178,7 @@ class LeaseKeeper:
                 started_jobs,
                 stalled_jobs,
                 self._lease_table.pop_lost_runs(child),
+                terminated_jobs,
             )
         )
         self._wakeup.wake()
@@ -327,8 +335,18 @@ class LeaseKeeper:
     def _poll_cancel_requests(self) -> None:
         children = self._lease_table.get_children_by_token()
         jobs = Job.objects.using(self._database)
-        for token, ids in jobs.cancel_requested(list(children)).items():
+        requests = jobs.cancel_requested(list(children))
+        for token, ids in requests.items():
             self._listener.on_cancel_requested(children[token], token, ids)
+        # Terminate a job at the second poll that finds it. A task that checks for
+        # cancellation stops before then, which spares the other jobs of its process.
+        earlier_ids = self._cancel_requested_ids
+        self._cancel_requested_ids = set().union(*requests.values())
+        if ids := earlier_ids & self._cancel_requested_ids:
+            terminated = get_termination_requests(jobs, ids)
+            for child in {children[token] for token in requests}:
+                if own := {job for job in terminated if children.get(job[0]) is child}:
+                    self._listener.on_termination_requested(child, own)
 
     def _try_release_orphaned_jobs(self, orphans: OrphanedJobs) -> None:
         """Try to release an exited child's remaining jobs, if an attempt is due."""

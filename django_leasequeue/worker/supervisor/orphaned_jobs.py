@@ -41,12 +41,14 @@ class OrphanedJobs:
       supervisor killed it.
     - It was killed because the jobs in `timed_out_runs` didn't stop. Those are recorded
       as timeouts. The other jobs weren't at fault, and are released as in a shutdown.
+    - It was stopped to end `terminated_jobs`. All jobs are released as in a shutdown,
+      which cancels those that have a cancel request.
     - It hung. The jobs in `stalled_jobs` may be the cause, and are treated as crashed.
       Any other started job is treated as crashed only if it has been in a hung process
       before, so that no job is repeated forever.
 
-    `started_jobs` and `stalled_jobs` contain (claim token, job id) pairs. So does
-    `lost_runs`, whose leases were lost earlier: only their programs are left to end.
+    The sets of jobs contain (claim token, job id) pairs. So does `lost_runs`, whose
+    leases were lost earlier: only their programs are left to end.
     """
 
     def __init__(
@@ -58,9 +60,10 @@ class OrphanedJobs:
         started_jobs: Set[tuple[UUID, int]] = frozenset(),
         stalled_jobs: Set[tuple[UUID, int]] | None = None,
         lost_runs: Sequence[tuple[UUID, int]] = (),
+        terminated_jobs: Set[tuple[UUID, int]] = frozenset(),
     ) -> None:
         self.child, self.crash_reason = child, crash_reason
-        self._stalled_jobs = stalled_jobs
+        self._stalled_jobs, self._terminated_jobs = stalled_jobs, terminated_jobs
         if stalled_jobs is not None:
             self.crash_reason = _STALL_CRASH_REASON
             started_jobs = started_jobs | stalled_jobs
@@ -118,6 +121,8 @@ class OrphanedJobs:
         """The reason for releasing the jobs, for the log."""
         if self._was_killed_for_timeout:
             return "another job in the same process did not stop at its timeout"
+        if self._terminated_jobs and not self.crash_reason:
+            return "the process was stopped to terminate a job"
         return self.crash_reason or "the worker is stopping"
 
     @property
@@ -125,7 +130,13 @@ class OrphanedJobs:
         """The reason to record in the jobs' history, or None if the child crashed."""
         if self._was_killed_for_timeout:
             return events.OTHER_JOB_TIMED_OUT
-        return None if self.crash_reason else events.WORKER_SHUTDOWN
+        if self.crash_reason:
+            return None
+        return (
+            events.OTHER_JOB_TERMINATED
+            if self._terminated_jobs
+            else events.WORKER_SHUTDOWN
+        )
 
     def pop_new_killed_runs(self) -> list[KilledRun]:
         """Return the runs whose outcome has been stored since the last call."""
@@ -182,15 +193,20 @@ class OrphanedJobs:
         before = set(self.released_job_ids)
         started = {pk for job_token, pk in self._started_jobs if job_token == token}
         if started:
+            terminated = {pk for pk in started if (token, pk) in self._terminated_jobs}
+            if terminated:
+                self.released_job_ids |= jobs.release(
+                    token, terminated, why=events.TERMINATED
+                )
             if blameless := self._get_jobs_not_blamed_for_stall(
-                held_rows, token, started
+                held_rows, token, started - terminated
             ):
                 self.released_job_ids |= jobs.release(
                     token, blameless, why=events.WORKER_STALLED
                 )
             interrupted = jobs.release(
                 token,
-                started - blameless,
+                started - terminated - blameless,
                 self.crash_reason,
                 alone=self._was_solo,
                 why=self._job_history_reason,

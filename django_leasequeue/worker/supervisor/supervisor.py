@@ -2,9 +2,9 @@
 
 The supervisor runs no tasks, so a task can't prevent it from renewing leases. When a
 child dies, the supervisor immediately releases its jobs and starts a replacement.
-Stalled children are replaced too (see stalls.py). All events (child messages, child
-exits, signals and lease keeper callbacks) are handled by one loop in one thread, which
-leaves database access to the keeper.
+A child is also replaced if it stalls (see stalls.py), or to terminate one of its jobs.
+All events (child messages, child exits, signals and lease keeper callbacks) are handled
+by one loop in one thread, which leaves database access to the keeper.
 
 The first signal starts a graceful shutdown: children stop claiming and exit when their
 jobs finish or the shutdown timeout expires. A second signal makes them exit
@@ -33,7 +33,12 @@ from django_leasequeue.worker.child.watchdog import get_stall_check_interval, lo
 from django_leasequeue.worker.chores.chore import Chore, ChoreList
 from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.interruption.programs import reap_orphans
-from django_leasequeue.worker.messages import Message, StallReport, wait_for_pipe
+from django_leasequeue.worker.messages import (
+    JobKey,
+    Message,
+    StallReport,
+    wait_for_pipe,
+)
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.preload.client import ForkClient
 from django_leasequeue.worker.reporting.drain import DrainProgress
@@ -81,6 +86,9 @@ _REAP_INTERVAL_SECONDS = 5.0
 # would cost a seventh of a short job's CPU time. A child's pipe is always read before the
 # child is killed or its exit is handled.
 _MIN_READ_INTERVAL_SECONDS = 0.02
+# A child that runs only terminated jobs is killed if it leaves this many messages about them
+# unanswered, as when a task holds the GIL. One is sent at each poll for cancel requests.
+_MAX_UNANSWERED_TERMINATIONS = 3
 # Appended to the log message when a child dies before it is ready.
 _STARTUP_CRASH_LOG_SUFFIX = " during startup (see its output above)"
 
@@ -323,24 +331,62 @@ class Supervisor:
         # A child that stalls right after starting may not have reported its name yet.
         if child.worker_name is not None:
             self._heartbeat.set_stalled(child.worker_name, True)
-        child.stop_requested, child.is_idle = True, False
-        child.send({"do": "stop", "why": "it has stalled"})
-        kill_at = clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
-        child.exit_deadline = min(kill_at, child.exit_deadline or kill_at)
         remedy = "The supervisor " + (
             "is stopping it" if self.stop.is_requested else "is replacing it"
         )
         log_stall(child.worker_name, stall, remedy, child_pid=child.pid)
-        if slot.child is not child:
+        if slot.child is child:
+            # Count the stall as a crash, so that --drain gives up if children keep
+            # stalling before their first job.
+            slot.record_crash(child, child.has_started_any_job)
+        self._restart_child(slot, child, "it has stalled")
+
+    def _terminate_jobs(self, child: ChildProcess, jobs: set[JobKey]) -> None:
+        """End the runs of these jobs by replacing their child. Called until they have ended."""
+        slot = self._child_pool.get_slot(child)
+        if (
+            child.was_killed
+            or (slot, child) not in self._child_pool.get_running_children()
+        ):
             return
-        # Count the stall as a crash, so that --drain gives up if children keep stalling
-        # before their first job.
-        slot.record_crash(child, child.has_started_any_job)
+        self._read_child_messages(slot, child)
+        running = self._lease_table.get_held_jobs() & child.get_started_jobs()
+        # The child itself cancels a job that has not started.
+        if not (jobs := jobs & running):
+            return
+        if ids := sorted(pk for _, pk in jobs - child.terminated_jobs):
+            child.terminated_jobs |= jobs
+            reason = f"terminating {'job' if len(ids) == 1 else 'jobs'} {', '.join(map(str, ids))}"
+            logger.warning(
+                "Child %s is restarting: %s.",
+                child.slot_number,
+                reason,
+                extra={
+                    "worker": child.worker_name,
+                    "child_pid": child.pid,
+                    "job_ids": ids,
+                },
+            )
+            self._restart_child(slot, child, reason)
+        # Only the child knows whether callbacks are left, so it decides when to exit.
+        is_silent = child.unanswered_terminations >= _MAX_UNANSWERED_TERMINATIONS
+        if is_silent and running == jobs:
+            child.kill()
+            return
+        child.unanswered_terminations += 1
+        child.send({"do": "terminate", "jobs": [(token.hex, pk) for token, pk in jobs]})
+
+    def _restart_child(self, slot: ChildSlot, child: ChildProcess, reason: str) -> None:
+        """Stop a child and replace it. Its running jobs get the shutdown timeout."""
+        child.stop_requested, child.is_idle = True, False
+        child.send({"do": "stop", "why": reason})
+        kill_at = clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
+        child.exit_deadline = min(kill_at, child.exit_deadline or kill_at)
         # Start the replacement now, unless it has to wait for this child to exit. That
         # is so if the child runs jobs that must run one at a time, each alone in a
         # process. It is also so with --stop-after, where the number of jobs left isn't
         # known yet.
-        if not (
+        if slot.child is child and not (
             self.stop.is_requested
             or slot.is_for_isolated_jobs
             or self._options.has_one_job_per_process
@@ -403,16 +449,11 @@ class Supervisor:
             logger.info(
                 "Child %s is restarting: %s has changed.", child.slot_number, path
             )
-            child.stop_requested = True
             if child.worker_name is None:
+                child.stop_requested = True
                 child.kill_without_logging()
-                continue
-            child.exit_deadline = (
-                clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
-            )
-            child.send({"do": "stop", "why": "the code has changed"})
-            if not (slot.is_for_isolated_jobs or self._options.has_one_job_per_process):
-                slot.replace_child()
+            else:
+                self._restart_child(slot, child, "the code has changed")
 
     def _on_child_exit(self, child: ChildProcess) -> None:
         """Pass a child's exit to the main loop. Called in the thread that waited for the child."""
@@ -484,7 +525,12 @@ class Supervisor:
             # whole lease.
             slot.next_child_start_at = clock.now() + pause
         self._lease_keeper.release_jobs(
-            child, crash_reason, child.timed_out_runs, started_jobs, stalled_jobs
+            child,
+            crash_reason,
+            child.timed_out_runs,
+            started_jobs,
+            stalled_jobs,
+            child.terminated_jobs,
         )
 
     def _record_killed_run(self, child: ChildProcess, killed: KilledRun) -> None:
@@ -512,6 +558,10 @@ class Supervisor:
             # in a process of their own, so start that process now.
             self._request_child_for_isolated_jobs()
         slot = self._child_pool.get_slot(child)
+        if slot.is_for_isolated_jobs and child.terminated_jobs:
+            # Other suspects may be due, and so may the jobs that waited for this one.
+            self._request_child_for_isolated_jobs()
+            self._require_new_claims()
         if child.was_replaced:
             slot.children_awaiting_job_release -= 1
             self._require_new_claims()
@@ -637,6 +687,8 @@ class Supervisor:
                 )
             case {"do": "changed", "path": path} if not child.stop_requested:
                 self._restart_children_after_code_change(path)
+            case {"do": "terminating"}:
+                child.unanswered_terminations = 0
             case {"do": "retiring"}:
                 child.is_replaced_due_to_timeout = message.get("after_timeout", False)
                 self._replace_retiring_child(slot, child)
@@ -673,6 +725,9 @@ class Supervisor:
         self, child: ChildProcess, token: UUID, ids: set[int]
     ) -> None:
         child.send({"do": "cancel", "token": token.hex, "ids": list(ids)})
+
+    def on_termination_requested(self, child: ChildProcess, jobs: set[JobKey]) -> None:
+        self._call_in_main_loop(partial(self._terminate_jobs, child, jobs))
 
     def on_stack_requested(
         self, child: ChildProcess, token: UUID, job_id: int, request_id: int
