@@ -212,6 +212,26 @@ def test_release_without_debounce_reruns_at_once(run, tmp_path):
     assert (tmp_path / "log").read_text() == "second old\nsecond new\n"
 
 
+@pytest.mark.parametrize("unpacked", ["0.3.0"], indirect=True)
+def test_old_worker_takes_a_termination_as_an_ordinary_cancel(
+    start, run, announcement, monkeypatch
+):
+    run("old", "call_command('migrate', verbosity=0)", "tasks.note.dispatch(path, 'a')")
+    monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
+    worker = start("old", "runjobs", "--drain")
+    announcement.wait()
+    run("new", "assert Job.objects.get().cancel(terminate=True)")
+    assert any("was asked to cancel" in line for line in worker.stdout)
+    announcement.release()
+    wait_for_success(worker)
+    run(
+        "old",
+        "job = Job.objects.get()",
+        "assert job.status == 'succeeded' and job.why()",
+        "assert 'cancel_requested' in [event.kind for event in job.timeline()]",
+    )
+
+
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True)

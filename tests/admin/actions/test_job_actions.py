@@ -79,6 +79,38 @@ def test_cancel(admin_client, django_capture_on_commit_callbacks):
     assert "Cancelled." in page(admin_client, f"{JOBS}{jobs['pending'].pk}/history/")
 
 
+@pytest.mark.parametrize("is_checked", [True, False])
+def test_cancel_offers_to_terminate_running_jobs(
+    admin_client, django_capture_on_commit_callbacks, is_checked
+):
+    running, pending = JobFactory(leased=True), JobFactory()
+    assert 'name="terminate"' not in request_action(admin_client, "cancel", pending)
+    html = request_action(admin_client, "cancel", running, pending)
+    assert 'type="checkbox" name="terminate"' in html
+    assert "Celery tasks without acks_late" in html
+    data = hidden_fields(html) | ({"terminate": "on"} if is_checked else {})
+    with django_capture_on_commit_callbacks(execute=True):
+        admin_client.post(JOBS, data)
+    assert job_statuses() == ["running", "cancelled"]
+    job_page = get_job_page(admin_client, running)
+    assert ("Termination requested by admin" in job_page) is is_checked
+    assert ("It is being terminated." in job_page) is is_checked
+
+
+@pytest.mark.parametrize("may_release", [True, False])
+def test_terminating_needs_the_permission_to_release(
+    client, user, django_capture_on_commit_callbacks, may_release
+):
+    grant_permissions(user, "cancel_job", *["release_job"] * may_release)
+    job = JobFactory(leased=True)
+    url = f"{JOBS}{job.pk}/cancel/"
+    assert ('name="terminate"' in page(client, url)) is may_release
+    with django_capture_on_commit_callbacks(execute=True):
+        client.post(url, {"terminate": "on"})
+    [request] = [cause for cause in job.why() if cause.kind == "cancel_requested"]
+    assert request.data.get("terminate", False) is may_release
+
+
 def test_retry_lists_followers_that_stay_cancelled(admin_client):
     first = JobFactory(failed=True)
     second = Job.objects.dispatch("tests.tasks.add", [1, 2], after=first).job

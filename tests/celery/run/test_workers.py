@@ -136,6 +136,19 @@ def test_only_a_task_with_acks_late_runs_again_after_its_worker(
     assert announcement.is_silent()
 
 
+def test_terminating_a_job_revokes_its_task_and_fails_a_slow_neighbour(
+    start_worker, announcement
+):
+    runaway, neighbour = (wait.delay(announcement.path, word) for word in "ab")
+    start_worker("--threads=2", settings={"SHUTDOWN_TIMEOUT": 0.1, "ASYNC_TASKS": 2})
+    assert len(set(wait_for_pids(announcement, 2).values())) == 1
+
+    get_job(runaway).cancel(terminate=True)
+
+    assert get_error(neighbour) is WorkerLostError
+    assert runaway.state == "REVOKED"
+
+
 @pytest.mark.slow
 def test_shutdown_waits_for_a_running_task(start_worker, announcement):
     running = wait.delay(announcement.path, "done")

@@ -12,6 +12,7 @@ from asgiref.sync import async_to_sync
 from django.db import transaction
 
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.actions.cancel import get_termination_requests
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
@@ -175,6 +176,27 @@ def test_acancel():
     job = JobFactory()
     result = async_to_sync(Job.objects.filter(pk=job.pk).acancel)()
     assert result.cancelled == {job.pk}
+
+
+@pytest.mark.parametrize("is_queryset", [True, False], ids=["queryset", "job"])
+@pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
+def test_terminate_is_requested_for_the_current_run(
+    is_queryset, is_async, django_capture_on_commit_callbacks
+):
+    job = JobFactory(leased=True)
+    target = Job.objects.all() if is_queryset else job
+    cancel = async_to_sync(target.acancel) if is_async else target.cancel
+    with django_capture_on_commit_callbacks(execute=True):
+        cancel(terminate=True)
+    rows = Job.objects.all()
+    assert get_termination_requests(rows, [job.pk]) == {(job.processing_token, job.pk)}
+
+    rows.force_release()
+    rows.retry(warn=False)
+    claim_one()
+    with django_capture_on_commit_callbacks(execute=True):
+        cancel()
+    assert get_termination_requests(rows, [job.pk]) == set()
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["waits", "runs again"])

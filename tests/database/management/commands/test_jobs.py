@@ -730,6 +730,21 @@ def test_confirmation_prompt_shows_counts(jobs, monkeypatch, typed, status):
     assert output.code == (1 if status == "pending" else 0)
 
 
+@pytest.mark.parametrize("terminate", [True, False])
+def test_cancel_with_terminate(
+    jobs, monkeypatch, django_capture_on_commit_callbacks, terminate
+):
+    job = JobFactory(leased=True)
+    monkeypatch.setattr(sys, "stdin", FakeTerminalInput("y"))
+    with django_capture_on_commit_callbacks(execute=True):
+        output = jobs("cancel", job.pk, *["--terminate"] * terminate)
+    assert output.code == 0
+    prompt = output.out.partition("[y/N]")[0]
+    assert ("Celery tasks without acks_late" in prompt) is terminate
+    assert ("It is being terminated." in jobs("why", job.pk).out) is terminate
+    assert ("Termination requested" in jobs("show", job.pk).out) is terminate
+
+
 @pytest.mark.parametrize("verb", JOB_TRAITS_BY_ACTION)
 def test_action_usage_errors(jobs, monkeypatch, verb):
     """The command exits with code 2 and changes nothing."""

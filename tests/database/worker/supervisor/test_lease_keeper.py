@@ -43,6 +43,9 @@ class RecordedEvents:
     def on_cancel_requested(self, child, token, ids):
         self.entries.append(("cancelled", child, token, ids))
 
+    def on_termination_requested(self, child, jobs):
+        self.entries.append(("terminated", child, jobs))
+
     def on_stack_requested(self, child, token, job_id, request_id):
         self.entries.append(("stack", child, token, job_id, request_id))
 
@@ -422,6 +425,24 @@ def test_claim_committed_after_first_check_is_released():
     Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
     orphaned.release_jobs("default")
     assert row(job)["status"] == Status.PENDING
+
+
+def test_job_gets_one_poll_interval_to_stop_before_it_is_terminated():
+    """A plain cancel never terminates, and each child hears only of its own jobs."""
+    leases, events = LeaseTable(300), RecordedEvents()
+    jobs = {child: JobFactory(leased=True) for child in ("first", "second", "plain")}
+    for child, job in jobs.items():
+        leases.register_claim_token(job.processing_token, child)
+        leases.add_jobs(job.processing_token, {(300, 30, clock.now()): [job.id]})
+        job.cancel(terminate=child != "plain")
+    keeper = LeaseKeeper("default", leases, events)
+    keeper._poll_cancel_requests()
+    assert [entry[0] for entry in events.entries] == ["cancelled"] * 3
+    keeper._poll_cancel_requests()
+    assert {child: own for _, child, own in events.of_kind("terminated")} == {
+        child: {(jobs[child].processing_token, jobs[child].id)}
+        for child in ("first", "second")
+    }
 
 
 def test_outage_ends_only_when_a_poll_for_cancel_requests_succeeds(monkeypatch, caplog):

@@ -236,6 +236,52 @@ def test_child_that_stalls_before_it_is_ready_is_replaced():
     assert (place.child, place.retiring_children) == (None, [child])
 
 
+class TestTerminateJobs:
+    TOKEN = uuid.uuid4()
+    JOB, OTHER = (TOKEN, 1), (TOKEN, 2)
+
+    def start(self, held, started):
+        """Return a supervisor that is never run, its slot, and a mock of the slot's child."""
+        worker = Supervisor(options(), DrainProgress())
+        worker._wakeup_pipe.close()
+        child = Mock(
+            slot_number=1,
+            exit_deadline=None,
+            was_killed=False,
+            terminated_jobs=set(),
+            unanswered_terminations=0,
+        )
+        child.read_messages.return_value = []
+        child.get_started_jobs.return_value = started
+        slot = worker._child_pool.get_slot(child)
+        slot.child = child
+        worker._lease_table.register_claim_token(self.TOKEN, child)
+        ids = [pk for _, pk in held]
+        worker._lease_table.add_jobs(self.TOKEN, {(300, 30, clock.now()): ids})
+        return worker, slot, child
+
+    @pytest.mark.parametrize("state", ["not started", "finished"])
+    def test_child_is_kept_unless_the_job_is_running(self, state):
+        started = {self.JOB} if state == "finished" else set()
+        worker, slot, child = self.start({self.JOB}, started)
+        if state == "finished":
+            # The supervisor hasn't read this message yet.
+            message = {"do": "finished", "token": self.TOKEN.hex, "ids": [1]}
+            child.read_messages.side_effect = [[{**message, "word": "succeeded"}], []]
+        worker._terminate_jobs(child, {self.JOB})
+        assert slot.child is child and not child.send.called
+
+    @pytest.mark.parametrize("reason", ["answers", "runs another job"])
+    def test_child_is_not_killed_if_it(self, reason):
+        jobs = {self.JOB} if reason == "answers" else {self.JOB, self.OTHER}
+        worker, slot, child = self.start(jobs, jobs)
+        for _ in range(10):
+            worker._terminate_jobs(child, {self.JOB})
+            if reason == "answers":
+                worker._handle_child_message(slot, child, {"do": "terminating"})
+        assert slot.retiring_children == [child] and not child.kill.called
+
+
 def test_killed_run_is_reported_only_to_a_child_that_is_not_stopping():
     """A child that was asked to stop may no longer read its messages."""
     worker, notified = Supervisor(options(), DrainProgress()), []

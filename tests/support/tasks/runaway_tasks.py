@@ -1,0 +1,70 @@
+"""Test tasks that have no time limit, never end, and never check for cancellation.
+
+Each task announces the id of its process at `path`, a helpers.Announcement.
+"""
+
+import asyncio
+import os
+import subprocess
+import time
+
+from django_leasequeue import task
+from tests.models import Effect
+from tests.support.tasks import timeout_tasks
+
+SETTINGS = {
+    "TASK_MODULES": [
+        "tests.support.tasks.runaway_tasks",
+        "tests.support.tasks.callback_tasks",
+        *timeout_tasks.SETTINGS["TASK_MODULES"],
+    ]
+}
+
+
+@task(max_attempts=5)
+def loop(path):
+    _announce(path, os.getpid())
+    while True:
+        time.sleep(0.01)
+
+
+@task
+def sleep(path):
+    _announce(path, os.getpid())
+    time.sleep(3600)
+
+
+@task
+async def wait(path):
+    _announce(path, os.getpid())
+    await asyncio.Event().wait()
+
+
+@task
+def run_program(path):
+    """Announce the id of the program's process instead of the worker's."""
+    with subprocess.Popen(["sleep", "3600"]) as program:
+        _announce(path, program.pid)
+
+
+@task
+def hold_gil(path):
+    _announce(path, os.getpid())
+    timeout_tasks.hold_gil()
+
+
+@task(atomic=True, timeout=250)
+def write_and_sleep(path):
+    Effect.objects.create(name="uncommitted")
+    sleep(path)
+
+
+@task(takes_context=True)
+def sleep_in_second_step(context, path):
+    context.step("first", str, 1)
+    context.step("second", sleep, path)
+
+
+def _announce(path, pid):
+    with open(path, "ab", buffering=0) as file:
+        file.write(f"{pid}\n".encode())
