@@ -22,7 +22,7 @@ from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Least
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import events, row_updates
@@ -214,7 +214,7 @@ def _cancel_expired_skipping_locked(rows: QuerySet[Job], ids: Iterable[int]) -> 
 
 def _lock_and_cancel_jobs(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counter[str]:
     locked = db.lock_available_rows(
-        expired.values_list("pk", "concurrency_key", DATABASE_NOW)
+        expired.values_list("pk", "concurrency_key", "limits", DATABASE_NOW, named=True)
     )
     if locked:
         columns = row_updates.build_cancelled_columns() | events.build_event_update(
@@ -223,7 +223,7 @@ def _lock_and_cancel_jobs(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counte
         ids = [pk for pk, *_ in locked]
         db.filter_by_ids(rows, ids, status=Status.PENDING).update(**columns)
         action_log.log_job_changes(rows.db, expired=ids)
-    return Counter(key for _, key, _ in locked if key is not None)
+    return Counter(key for row in locked for key in get_concurrency_keys(row))
 
 
 def cancel_expired_before_dedup_release(

@@ -18,7 +18,7 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import deferred_writes
@@ -93,9 +93,8 @@ def _cancel_batch(
     """Cancel the pending jobs among `ids`, and classify the other jobs by status."""
     with db.write_transaction(rows):
         pending = db.filter_by_ids(rows, ids, status=Status.PENDING).order_by("pk")
-        locked = selection.lock(
-            pending.values_list("pk", "concurrency_key", DATABASE_NOW)
-        )
+        columns = "pk", "concurrency_key", "limits", DATABASE_NOW
+        locked = selection.lock(pending.values_list(*columns, named=True))
         cancelled_ids = {pk for pk, *_ in locked}
         if cancelled_ids:
             now = locked[0][-1]
@@ -104,7 +103,7 @@ def _cancel_batch(
             )
     # Other jobs with the same concurrency key may be blocked behind the cancelled ones,
     # so wake them.
-    keys = Counter(key for _, key, _ in locked if key is not None)
+    keys = Counter(key for row in locked for key in get_concurrency_keys(row))
     slots.wake_waiting_jobs_on_commit(rows, keys)
     other_statuses = dict(
         rows.filter(pk__in=set(ids) - cancelled_ids).values_list("pk", "status")
@@ -139,20 +138,18 @@ def _write_cancel_requests(
     # claiming one of these jobs right now, and that job would otherwise miss its
     # cancellation.
     unfinished = Q(status__in=UNFINISHED_STATUSES)
-    statuses = rows.values_list(
-        "pk", "status", "concurrency_key", "claims", DATABASE_NOW
-    )
+    columns = "pk", "status", "claims", "concurrency_key", "limits", DATABASE_NOW
+    statuses = rows.values_list(*columns, named=True)
     keys: Counter[str] = Counter()
     locked = db.lock_rows_still_matching(statuses, ids, unfinished)
     pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
-    running = {
-        pk: claims for pk, status, _, claims, _ in locked if status == Status.RUNNING
-    }
+    running = {row.pk: row.claims for row in locked if row.status == Status.RUNNING}
     now: Any = locked[0][-1] if locked else None
     if pending:
         changes = _build_cancel_columns(now)
         db.filter_by_ids(rows, pending, status=Status.PENDING).update(**changes)
-        keys.update(key for pk, _, key, *_ in locked if pk in pending and key)
+        cancelled = (row for row in locked if row.status == Status.PENDING)
+        keys.update(key for row in cancelled for key in get_concurrency_keys(row))
     if running:
         changes = _build_cancel_request_columns(now)
         if terminate:

@@ -26,6 +26,7 @@ from django_leasequeue.concurrency import (
     ConcurrencyOption,
     Limit,
     RateOption,
+    get_concurrency_keys,
     get_job_limits,
     limits_to_column_values,
     normalize_concurrency_option,
@@ -671,11 +672,11 @@ def _write_changes(
     # Other jobs with the same concurrency key may be blocked behind the changed ones,
     # so wake them.
     keys = Counter(
-        job.concurrency_key
+        key
         for job, new in updates
-        if job.concurrency_key is not None
-        and job.blocked in NOT_BLOCKED_STATES
+        if job.blocked in NOT_BLOCKED_STATES
         and ("queue" in new or _change_unblocks_job(job, new))
+        for key in get_concurrency_keys(job)
     )
     slots.wake_waiting_jobs_on_commit(rows, keys)
     if any("queue" in new for _, new in updates):

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import slots
+from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf.settings import RetentionRule
 from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.fields import DATABASE_NOW
@@ -271,9 +271,8 @@ def _remove_batch(selection: JobSelection, ids: list[int]) -> RemoveResult:
     pending = rows.filter(pk__in=ids, status=Status.PENDING)
     keyed = pending.filter(concurrency_key__isnull=False).order_by()
     keys = {
-        pk: key
-        for pk, key in keyed.values_list("pk", "concurrency_key")
-        if key is not None
+        row.pk: get_concurrency_keys(row)
+        for row in keyed.values_list("pk", "concurrency_key", "limits", named=True)
     }
     deletable = Q(status__in=_REMOVABLE_STATUSES) & no_dedup_window_condition()
 
@@ -290,7 +289,7 @@ def _remove_batch(selection: JobSelection, ids: list[int]) -> RemoveResult:
     # Other jobs with the same concurrency key may be blocked behind the deleted ones,
     # so wake them.
     slots.wake_waiting_jobs_on_commit(
-        rows, Counter(keys[pk] for pk in removed if pk in keys)
+        rows, Counter(key for pk in removed for key in keys.get(pk, ()))
     )
     others = set(ids) - removed
     others_query = (

@@ -18,7 +18,12 @@ from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Greatest
 
 from django_leasequeue import db, dedup
-from django_leasequeue.concurrency import get_job_limits, parse_limits, slots
+from django_leasequeue.concurrency import (
+    get_concurrency_keys,
+    get_job_limits,
+    parse_limits,
+    slots,
+)
 from django_leasequeue.dedup import (
     DispatchOutcome,
     annotate_dedup_window_and_expiry,
@@ -446,9 +451,9 @@ def apply_duplicate_to_locked_job(
     ):
         # With the holder's due time, the work of both dispatches would be lost.
         action = get_duplicate_action(prepared, holder, reschedule=True)
-    if "blocked" in action.columns and holder.concurrency_key is not None:
+    if "blocked" in action.columns:
         # Other jobs with the same concurrency key may be blocked behind this one, so wake them.
-        slots.wake_waiting_jobs_on_commit(rows, {holder.concurrency_key: 1})
+        slots.wake_waiting_jobs_on_commit(rows, Counter(get_concurrency_keys(holder)))
     db.filter_by_ids(rows, [holder.pk]).update(
         **action.columns, **_build_duplicate_count_columns()
     )

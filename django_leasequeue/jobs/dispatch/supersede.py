@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from django.db.models import BigIntegerField, QuerySet
 from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
+from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import deferred_writes, events, row_updates
@@ -153,15 +154,17 @@ def _cancel_or_mark_older_jobs(
     """
     with db.write_transaction(rows):
         candidates = db.filter_by_ids(rows, ids, status__in=statuses).order_by("pk")
-        locked = db.lock_available_rows(
-            candidates.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
-        )
-        groups = defaultdict(list)
-        for pk, status, key, _ in locked:
+        names = "pk", "status", "concurrency_key", "limits", DATABASE_NOW
+        locked = db.lock_available_rows(candidates.values_list(*names, named=True))
+        groups, keys = defaultdict(list), Counter[str]()
+        for row in locked:
+            pk, status, key, *_ = row
             # The job's arguments, and with them its concurrency key, may have changed
             # since it was found.
             if pk < newest.get(key, pk):
                 groups[status, newest[key]].append(pk)
+                if status == Status.PENDING:
+                    keys.update(get_concurrency_keys(row))
         for (status, newest_id), batch_ids in groups.items():
             if status == Status.RUNNING:
                 # Two newer jobs may replace this job concurrently and write in either
@@ -179,4 +182,6 @@ def _cancel_or_mark_older_jobs(
                 columns = {**row_updates.build_cancelled_columns(), **event}
                 action_log.log_job_changes(rows.db, superseded=batch_ids)
             db.filter_by_ids(rows, batch_ids, status=status).update(**columns)
+    # Other jobs may be blocked behind the cancelled ones, so wake them.
+    slots.wake_waiting_jobs_on_commit(rows, keys)
     return {pk for pk, *_ in locked}

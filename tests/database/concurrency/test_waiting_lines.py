@@ -3,8 +3,9 @@
 import pytest
 from django.db import transaction
 
-from django_leasequeue import Concurrency, Rate, db
+from django_leasequeue import Concurrency, Dedup, Rate, db
 from django_leasequeue.concurrency import waiting_lines
+from django_leasequeue.jobs import expiry
 from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
@@ -125,13 +126,59 @@ def test_slot_passes_over_first_job_that_has_dropped_out(way):
     assert ids(claim_all("default")) == [second]
 
 
-@pytest.mark.parametrize("way", ["cancelled", "delayed", "moved"])
-def test_slot_passes_on_if_woken_job_drops_out(way, django_capture_on_commit_callbacks):
-    _, first, second = dispatch(3)
+def expire_and_sweep(jobs):
+    jobs.update(expires_at=db.DatabaseNow(-1))
+    expiry.cancel_expired(Job.objects.all(), ids(jobs))
+
+
+def supersede(jobs):
+    key = Concurrency(jobs.get().concurrency_key, supersedes=True)
+    dispatch(concurrency=key, delay=HOUR)
+
+
+WAYS_TO_GIVE_UP_A_TURN = {
+    **{way: WAYS_TO_DROP_OUT[way] for way in ("cancelled", "delayed", "moved")},
+    "removed": lambda jobs: jobs.remove(),
+    "expired": expire_and_sweep,
+    "superseded": supersede,
+    "postponed by a duplicate": lambda jobs: dispatch(
+        concurrency=[], dedup=Dedup("next", replace=True, postpone=True), delay=HOUR
+    ),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_GIVE_UP_A_TURN)
+@pytest.mark.parametrize("keys", [["a"], ["own", "a"]], ids=["first key", "second key"])
+def test_slot_passes_on_if_woken_job_drops_out(
+    way, keys, django_capture_on_commit_callbacks
+):
+    dispatch()
+    first = dispatch(concurrency=keys, dedup="next")
+    second = dispatch(concurrency=["other", "a"])
     settle(claim())
+    assert get_woken_ids() == first
     with django_capture_on_commit_callbacks(execute=True):
-        WAYS_TO_DROP_OUT[way](Job.objects.filter(pk=first))
-    assert ids(claim_all("default")) == [second]
+        WAYS_TO_GIVE_UP_A_TURN[way](Job.objects.filter(pk__in=first))
+    assert ids(claim_all("default")) == second
+
+
+def test_slot_passes_on_if_job_is_woken_before_its_cancel_request_is_written(
+    django_capture_on_commit_callbacks,
+):
+    first = dispatch(concurrency=["own", "a"])
+    second = dispatch(concurrency=["other", "a"])
+    [job] = claim()
+    with django_capture_on_commit_callbacks() as callbacks:
+        assert Job.objects.filter(pk__in=first).cancel().requested == set(first)
+    # The job is released while the caller's transaction is open, and waits for the key.
+    dispatch(priority=1)
+    Job.objects.release(job.token)
+    settle(claim_all())
+    assert get_woken_ids() == first
+    with django_capture_on_commit_callbacks(execute=True):
+        for callback in callbacks:
+            callback()
+    assert ids(claim_all()) == second
 
 
 def test_statements_of_a_wake_up_do_not_grow_with_the_number_of_lines():
