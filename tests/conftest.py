@@ -12,6 +12,7 @@ import pytest
 from django.conf import settings
 
 from django_leasequeue import db
+from django_leasequeue.jobs.actions import selection
 from django_leasequeue.worker.connections import statement_timeout
 from django_leasequeue.worker.run import leftover_state
 from tests.support import field_counters, token_guard
@@ -186,6 +187,12 @@ def reset_process_replacement():
     """Stop treating the test process as a supervised child, once a test's Executor has done so."""
     yield
     leftover_state.replace_process = None
+
+
+@pytest.fixture(autouse=True)
+def skip_lock_waits(monkeypatch):
+    """Make actions report locked jobs as busy at once. Tests of the wait set their own limit."""
+    monkeypatch.setattr(selection, "MAX_LOCK_WAIT_SECONDS", 0)
 
 
 @pytest.fixture

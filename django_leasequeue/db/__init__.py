@@ -40,6 +40,7 @@ from django_leasequeue.db.locks import (
     locking_read_bypasses_snapshot,
     prevent_index_use,
     reads_see_latest_commits,
+    snapshot_rejects_changed_rows,
     take_write_lock,
     update_when_unlocked,
     write_transaction,

@@ -312,6 +312,15 @@ def locking_read_bypasses_snapshot(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "mysql"
 
 
+def snapshot_rejects_changed_rows(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether locking a row that changed after the snapshot raises an error."""
+    if not locking_read_bypasses_snapshot(connection):
+        return True
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")
+        return any(value == "ON" for _, value in cursor.fetchall())
+
+
 def blocks_other_writers(using: str) -> bool:
     """Return whether the connection is in a transaction that blocks all other writers (SQLite)."""
     connection = connections[using]

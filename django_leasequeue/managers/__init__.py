@@ -19,9 +19,8 @@ from django.db.models import QuerySet
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import ConcurrencyOption, RateOption
-from django_leasequeue.dedup import DispatchOutcome, expired_job_condition
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import WaitTimeout
-from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.actions import cancel, change, remove, retry
 from django_leasequeue.jobs.actions.action_log import log_job_changes
 from django_leasequeue.jobs.actions.cancel import CancelResult
@@ -37,7 +36,7 @@ from django_leasequeue.jobs.dispatch import dispatch
 from django_leasequeue.jobs.dispatch.dispatch import can_dispatch_as_series
 from django_leasequeue.jobs.dispatch.immediate import run_if_immediate
 from django_leasequeue.jobs.leases import lease
-from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
 from django_leasequeue.jobs.wait import Poller, all_finished
 from django_leasequeue.jobs.why import causes
 from django_leasequeue.managers import base
@@ -646,17 +645,9 @@ class JobQuerySet(WorkerQuerySetMethods):
         return JobSelection(self._get_unfiltered_queryset(), self)
 
     def _cancel_expired_and_select(self) -> JobSelection:
-        """Cancel the expired jobs in this queryset, and return the jobs as a JobSelection.
-
-        Workers may not have cancelled them yet, and an action shouldn't treat them as
-        pending.
-        """
+        """Cancel the expired jobs in this queryset, and return the jobs as a JobSelection."""
         selection = self._select_jobs()
-        expiry.cancel_expired(selection.rows, selection.ids_with_expiry)
-        for batch in sorted_id_batches(selection.ids_with_expiry):
-            selection.record_own_changes(
-                db.filter_by_ids(selection.rows, batch).filter(expired_job_condition())
-            )
+        selection.cancel_expired_jobs(selection.ids)
         return selection
 
     def _reject_combined_queryset(self) -> None:

@@ -403,8 +403,8 @@ class Job(models.Model):
     def cancel(self, *, terminate: bool = False) -> bool:
         """Cancel this job or, if it is running, ask it to stop. See `JobQuerySet.cancel`.
 
-        Returns False if the job had already finished or its row is locked or gone, otherwise
-        True. Refreshes the instance if the row still exists.
+        Returns False if the job had already finished or its row stays locked or is gone,
+        otherwise True. Refreshes the instance if the row still exists.
         """
         result = self._get_single_job_queryset().cancel(terminate=terminate)
         self._refresh_if_exists()

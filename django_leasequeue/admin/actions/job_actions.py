@@ -45,6 +45,7 @@ from django_leasequeue.admin.errors.cause_descriptions import describe_selected_
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.actions.change import ChangeRequest
+from django_leasequeue.jobs.actions.selection import limit_lock_waits
 from django_leasequeue.jobs.actions.wording import only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
@@ -385,6 +386,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Return more context for confirming an action. `job` is None in the change list."""
         return {}
 
+    @limit_lock_waits()
     def _run_action(
         self,
         request: HttpRequest,

@@ -122,7 +122,7 @@ def _revoke(
     """Record a revocation and cancel its jobs.
 
     Waiting for a lock in a transaction could deadlock. A transaction therefore does only
-    the part that needs no wait, and the whole revoke follows its commit.
+    the part that skips locked rows, and the whole revoke follows its commit.
     """
 
     def revoke(may_wait: bool = True) -> None:

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 # models. If the wait times out, the job is not deleted.
 _LOCK_TIMEOUT_SECONDS = 1
 FindJobsToKeepCallback = Callable[[list[int]], set[int]]
-LockRowsCallback = Callable[[QuerySet["Job", Any]], list[Any]]
+LockRowsCallback = Callable[[list[int], QuerySet["Job", Any]], list[Any]]
 
 
 def delete_jobs(
@@ -68,7 +68,7 @@ def delete_jobs(
     condition: Q,
     retry_seconds: float,
     keep: FindJobsToKeepCallback,
-    lock: LockRowsCallback = lock_available_rows,
+    lock: LockRowsCallback = lambda _, jobs: lock_available_rows(jobs),
 ) -> set[int]:
     """Delete the jobs in `ids` that match `condition`, and return the deleted ids.
 
@@ -82,8 +82,8 @@ def delete_jobs(
 
     - `keep(ids)` returns the jobs that must not be deleted, because other jobs depend
       on them.
-    - `lock(queryset)` locks the rows of a values_list() queryset, and returns those
-      that may be deleted.
+    - `lock(ids, queryset)` locks the rows of a values_list() queryset, and returns
+      those that may be deleted.
     """
     try:
         delete_batch = partial(_delete_batch, rows, ids, condition, keep, lock)
@@ -127,7 +127,7 @@ def _delete_batch(
         matching = rows.filter(prevent_index_use(condition, using=rows.db))
         candidates = filter_by_ids(matching, ids).order_by("pk")
         locked_ids = lock_dedup_index_entries(
-            rows, [pk for (pk,) in lock(candidates.values_list("pk"))]
+            rows, [pk for (pk,) in lock(ids, candidates.values_list("pk"))]
         )
         if not locked_ids:
             return set()

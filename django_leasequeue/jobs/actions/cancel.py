@@ -52,7 +52,7 @@ class CancelResult(NamedTuple):
     - `cancelled`: the jobs were pending and are now cancelled.
     - `requested`: the jobs are running. Each is cancelled as soon as its task checks
       for the request, or its run ends without success.
-    - `busy`: another transaction has locked the row; try again.
+    - `busy`: another transaction kept the row locked for a few seconds; try again.
     - `unchanged`: the jobs had already finished.
     - `gone`: the rows no longer exist.
     """
@@ -73,7 +73,8 @@ def cancel(selection: JobSelection, terminate: bool = False) -> CancelResult:
     """
     rows = selection.rows
     result = CancelResult(set(), set(), set(), set(), set())
-    apply_in_batches(result, partial(_cancel_batch, selection), rows, selection.ids)
+    for ids in selection.iter_attempts(result.busy):
+        apply_in_batches(result, partial(_cancel_batch, selection), rows, ids)
     for batch in sorted_id_batches(result.requested):
         try:
             deferred_writes.defer_until_commit(
@@ -94,7 +95,7 @@ def _cancel_batch(
     with db.write_transaction(rows):
         pending = db.filter_by_ids(rows, ids, status=Status.PENDING).order_by("pk")
         columns = "pk", "concurrency_key", "limits", DATABASE_NOW
-        locked = selection.lock(pending.values_list(*columns, named=True))
+        locked = selection.lock(ids, pending.values_list(*columns, named=True))
         cancelled_ids = {pk for pk, *_ in locked}
         if cancelled_ids:
             now = locked[0][-1]

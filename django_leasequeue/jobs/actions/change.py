@@ -4,8 +4,8 @@ All new values are validated first, by the same rules as when a job is dispatche
 Changing a job's arguments has the same effects as dispatching it again with
 `Dedup(replace=True)`.
 
-Rows that another transaction has locked are skipped. A change therefore never waits for
-a worker that is claiming jobs, and a worker never waits for a change.
+Rows that another transaction has locked are skipped, and tried again for a few seconds
+(see selection.py). A worker never waits for a change.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
@@ -131,7 +132,7 @@ class ChangeResult(NamedTuple):
       and dedup id), so it wasn't made. Maps the job's id to the other job's id, or to
       None if the caller's transaction can't see the other job.
     - `not_waiting`: the jobs are running or have finished.
-    - `busy`: another transaction has locked the row or is assigning the dedup id; try
+    - `busy`: another transaction kept the row locked or is assigning the dedup id; try
       again.
     - `gone`: the rows no longer exist.
     """
@@ -490,7 +491,8 @@ def change(
             "Filter by expires_at=None to leave such jobs out, or pass let_expire=True."
         )
     result = ChangeResult(set(), set(), {}, set(), set(), set())
-    for batch in sorted_id_batches(ids):
+    attempts = selection.iter_attempts(result.busy)
+    for batch in chain.from_iterable(map(sorted_id_batches, attempts)):
         part = _change_batch(selection, request, batch)
         result.changed.update(part.changed)
         result.unchanged.update(part.unchanged)
@@ -604,7 +606,7 @@ def _lock_pending_jobs(
         "pk"
     )
     jobs: list[_PendingJobRow] = selection.lock(
-        pending.annotate(now=DATABASE_NOW).values_list(*columns, named=True)
+        ids, pending.annotate(now=DATABASE_NOW).values_list(*columns, named=True)
     )
     if request.must_start_in_time:
         # A duplicate dispatch may have replaced an expiry since the first validation.

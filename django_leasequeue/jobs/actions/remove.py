@@ -237,8 +237,8 @@ class RemoveResult(NamedTuple):
     - `running`: the jobs are running, and were kept.
     - `in_window`: the jobs were kept, because they must block duplicates until their
       dedup `ttl` has passed.
-    - `busy`: the row is locked, needed by a dependent job, or referenced by another
-      app; try again.
+    - `busy`: the row stayed locked, is needed by a dependent job, or is referenced by
+      another app; try again.
     - `gone`: the rows had already been deleted.
     """
 
@@ -256,13 +256,15 @@ def remove(selection: JobSelection) -> RemoveResult:
     about to claim is either claimed or deleted, never both.
     """
     result = RemoveResult(set(), set(), set(), set(), set())
-    for batch in sorted_id_batches(selection.ids):
-        merge_batch_results(result, _remove_batch(selection, batch))
-    # A job can't be deleted while another job depends on it. That other job may just
-    # have been deleted, so try the skipped jobs once more.
-    for batch in sorted_id_batches(result.busy if result.removed else ()):
-        result.busy.difference_update(batch)
-        merge_batch_results(result, _remove_batch(selection, batch))
+    for ids in selection.iter_attempts(result.busy):
+        for batch in sorted_id_batches(ids):
+            merge_batch_results(result, _remove_batch(selection, batch))
+        # A job can't be deleted while another job depends on it. That other job may just
+        # have been deleted, so try the skipped jobs once more.
+        has_removed = not result.removed.isdisjoint(ids)
+        for batch in sorted_id_batches(result.busy if has_removed else ()):
+            result.busy.difference_update(batch)
+            merge_batch_results(result, _remove_batch(selection, batch))
     return result
 
 

@@ -7,8 +7,7 @@ duplicate.
 If job B depends on job A and both are retried, B is never retried before A (see
 retry_order.py). If A has to be skipped, so is B.
 
-Both operations skip locked rows, so they neither wait for nor block workers,
-dispatches, pruning or each other.
+Both operations skip locked rows, and try them again for a few seconds (see selection.py).
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class RetryResult(NamedTuple):
       Maps each job's id to the other job's id, or to None if the caller's transaction
       can't see the other job.
     - `unfinished`: the jobs are pending or running.
-    - `busy`: another transaction has locked the row or is assigning the dedup id; try
+    - `busy`: another transaction kept the row locked or is assigning the dedup id; try
       again.
     - `gone`: the rows no longer exist.
 
@@ -132,16 +131,18 @@ def retry(
     """
     holders = {} if holders is None else holders
     request = _RetryRequest(selection, followers, is_resume, keep_steps, holders)
-    result = _retry_in_order(request, selection.ids)
-    unfinished = result.unfinished.intersection(selection.ids_with_expiry)
-    for jobs in filter_in_batches(selection.rows, unfinished):
-        # Expired jobs are cancelled before a retry, but one whose row was locked is
-        # still pending. Report it as busy rather than unfinished, because trying again
-        # later will work.
-        expired = jobs.filter(dedup.expired_job_condition())
-        busy = set(expired.values_list("pk", flat=True))
-        result.unfinished.difference_update(busy)
-        result.busy.update(busy)
+    result = RetryResult(set(), {}, set(), set(), set())
+    for ids in selection.iter_attempts(result.busy, result.conflicts):
+        part = _retry_in_order(request, ids)
+        unfinished = part.unfinished.intersection(selection.ids_with_expiry)
+        for jobs in filter_in_batches(selection.rows, unfinished):
+            # Expired jobs are cancelled before a retry, but one whose row was locked is
+            # still pending. Report it as busy rather than unfinished, because trying
+            # again later will work.
+            expired = jobs.filter(dedup.expired_job_condition())
+            part.busy.update(expired.values_list("pk", flat=True))
+        part.unfinished.difference_update(part.busy)
+        merge_batch_results(result, part)
     return result
 
 
@@ -201,7 +202,7 @@ def _retry_batch(
         columns = finished.values_list(
             "pk", "dedup_id", "released_dedup_id", DATABASE_NOW
         )
-        locked = selection.lock(columns)
+        locked = selection.lock(ids, columns)
         retryable = {
             pk
             for pk, current_dedup_id, released_dedup_id, _ in locked
@@ -369,7 +370,7 @@ def _reacquire_dedup_id_and_retry(
         dependencies.has_dependencies_condition(rows),
         DATABASE_NOW,
     )
-    locked = selection.lock(job_row.values_list(*columns))
+    locked = selection.lock([pk], job_row.values_list(*columns))
     if not locked:
         return DedupAcquireStatus.JOB_UNAVAILABLE, None
     _, queue, current_dedup_id, released_dedup_id, follows, now = locked[0]
@@ -397,7 +398,7 @@ class RunNowResult(NamedTuple):
     - `made_due`: the jobs are now due.
     - `unchanged`: the jobs were already due.
     - `not_waiting`: the jobs are running or have finished.
-    - `busy`: another transaction has locked the row; try again.
+    - `busy`: another transaction kept the row locked for a few seconds; try again.
     - `gone`: the rows no longer exist.
     """
 
@@ -411,9 +412,10 @@ class RunNowResult(NamedTuple):
 def run_now(selection: JobSelection) -> RunNowResult:
     """Make the selected delayed jobs due immediately, and return a RunNowResult."""
     result = RunNowResult(set(), set(), set(), set(), set())
-    return apply_in_batches(
-        result, partial(_make_batch_due_now, selection), selection.rows, selection.ids
-    )
+    make_due = partial(_make_batch_due_now, selection)
+    for ids in selection.iter_attempts(result.busy):
+        apply_in_batches(result, make_due, selection.rows, ids)
+    return result
 
 
 def _make_batch_due_now(
@@ -421,7 +423,7 @@ def _make_batch_due_now(
 ) -> RunNowResult:
     with db.write_transaction(rows):
         delayed = _get_delayed_jobs(rows, ids).order_by("pk")
-        locked = selection.lock(delayed.values_list("pk", DATABASE_NOW))
+        locked = selection.lock(ids, delayed.values_list("pk", DATABASE_NOW))
         made_due = {pk for pk, _ in locked}
         if made_due:
             event = events.build_user_event_update(events.MADE_DUE, locked[0][-1])

@@ -4,19 +4,28 @@ The queryset is read without a lock, and a large one is changed in batches. Jobs
 change in the meantime: `filter(status="failed").remove()` must not delete a job that
 has just been retried. So an action locks its jobs by primary key, then applies the
 filter again to those that changed.
+
+Workers briefly lock hundreds of pending jobs at a time. An action skips locked rows, so
+that it can't deadlock, and tries them again after it has handled all the others.
 """
 
 from __future__ import annotations
 
+import random
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import connections
 from django.db.models import Model, QuerySet
 
 from django_leasequeue import clock, db
+from django_leasequeue.dedup import expired_job_condition
+from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.rows import deferred_writes
+from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.private_api.querysets import (
     get_filter_values,
     has_distinct_fields,
@@ -39,9 +48,10 @@ _CHANGE_DETECTION_COLUMNS = (
     "suppressed",
     "events",
 )
-# Seconds to keep trying to lock due jobs that have a share, and the pause between tries. A
-# sweep briefly locks such jobs, even if they are far from starting.
-SWEEP_WAIT_SECONDS, _SWEEP_POLL_SECONDS = 0.5, 0.01
+# Seconds for which an action keeps trying the jobs that were locked at its first attempt.
+MAX_LOCK_WAIT_SECONDS = 3.0
+# Whether actions may still wait for locked jobs. None outside limit_lock_waits().
+_may_wait: ContextVar[bool | None] = ContextVar("may_wait", default=None)
 
 ModelT = TypeVar("ModelT", bound=Model)
 RowT = TypeVar("RowT", bound=tuple[Any, ...])
@@ -63,12 +73,14 @@ class JobSelection:
         self._state_hash_by_job_id: dict[int, int] = {}
         self.ids_with_expiry: list[int] = []
         self.succeeded_ids: list[int] = []
+        # The jobs that the current attempt failed to lock. A worker may have had one
+        # locked, or claimed it and then released it.
+        self._missed_ids: set[int] = set()
+        self._cancels_expired_jobs = False
         jobs = self._queryset.values_list(
-            "pk", "expires_at", "share", *_CHANGE_DETECTION_COLUMNS
+            "pk", "expires_at", *_CHANGE_DETECTION_COLUMNS
         )
-        self._should_wait_for_sweep = False
-        for pk, expires_at, share, *version in jobs:
-            self._should_wait_for_sweep |= share is not None
+        for pk, expires_at, *version in jobs:
             self._state_hash_by_job_id[pk] = hash(tuple(version))
             if expires_at is not None:
                 self.ids_with_expiry.append(pk)
@@ -84,49 +96,84 @@ class JobSelection:
         """Return whether the queryset's filter names this status."""
         return status in get_filter_values(self._queryset, "status")
 
-    def lock(self, candidates: QuerySet[Job, RowT]) -> list[RowT]:
+    def cancel_expired_jobs(self, ids: Collection[int]) -> None:
+        """Cancel the expired jobs in `ids`, now and before each repeated attempt.
+
+        Workers may not have cancelled them yet, and an action shouldn't treat them as
+        pending.
+        """
+        self._cancels_expired_jobs = True
+        ids = set(ids).intersection(self.ids_with_expiry)
+        expiry.cancel_expired(self.rows, ids)
+        for batch in sorted_id_batches(ids):
+            jobs = db.filter_by_ids(self.rows, batch)
+            self.record_own_changes(jobs.filter(expired_job_condition()))
+
+    def iter_attempts(
+        self, busy: set[int], conflicts: dict[int, Any] | None = None
+    ) -> Iterator[list[int]]:
+        """Yield the selected ids, and then the skipped ones for as long as some are locked.
+
+        The caller applies its action to each list, and adds the skipped jobs to `busy`
+        or `conflicts`, which are emptied before the next attempt.
+        """
+        yield self.ids
+        deadline = clock.now() + MAX_LOCK_WAIT_SECONDS
+        while self._should_wait_for(busy):
+            if clock.now() >= deadline:
+                if _may_wait.get():
+                    _may_wait.set(False)
+                return
+            time.sleep(random.uniform(0.01, 0.05))
+            # Include all skipped jobs, since they may depend on the locked ones.
+            ids = sorted(busy.union(conflicts or ()))
+            for skipped in busy, conflicts or {}, self._missed_ids:
+                skipped.clear()
+            if self._cancels_expired_jobs:
+                self.cancel_expired_jobs(ids)
+            yield ids
+
+    def _should_wait_for(self, busy: set[int]) -> bool:
+        """Return whether another attempt may reach one of these jobs."""
+        return (
+            _may_wait.get() is not False
+            and any(
+                set(batch) - self.find_ids_no_longer_matching(batch)
+                for batch in sorted_id_batches(busy & self._missed_ids)
+            )
+            # Waiting for a worker's write would only turn a busy job into an error.
+            and (
+                self._sees_latest_commits
+                or not db.snapshot_rejects_changed_rows(connections[self.rows.db])
+            )
+        )
+
+    def lock(self, ids: Collection[int], candidates: QuerySet[Job, RowT]) -> list[RowT]:
         """Lock and return the rows of `candidates` that are still selected, skipping locked rows.
 
-        `candidates` is a values_list() of selected jobs whose first column is the
-        primary key.
+        `candidates` is a values_list() of those jobs in `ids` that the action applies
+        to. Its first column is the primary key.
         """
         if not self._sees_latest_commits:
             # Find the matching ids with a plain read first. At REPEATABLE READ, InnoDB
             # would otherwise keep a lock on every row that it examines, even those that
             # don't match.
-            candidates = candidates.filter(pk__in=[row[0] for row in candidates])
+            ids = {row[0] for row in candidates}
+            # Lock by id alone, to tell locked jobs from those that the snapshot shows
+            # in an old status. Those would be waited for in vain.
+            available = db.lock_available_ids(db.filter_by_ids(self.rows, ids))
+            candidates = candidates.filter(pk__in=available)
         locked = db.lock_available_rows(candidates)
-        if self._should_wait_for_sweep:
-            locked = self._lock_after_sweep(candidates, locked)
-        ids = {row[0] for row in locked}
-        ids -= self.find_ids_no_longer_matching(ids, locked=True)
-        if deferred_writes.apply_deferred_writes(self.rows, ids):
-            self.record_own_changes(db.filter_by_ids(self.rows, ids))
+        locked_ids = {row[0] for row in locked}
+        self._missed_ids.update(ids)
+        self._missed_ids.difference_update(
+            locked_ids if self._sees_latest_commits else available
+        )
+        locked_ids -= self.find_ids_no_longer_matching(locked_ids, locked=True)
+        if deferred_writes.apply_deferred_writes(self.rows, locked_ids):
+            self.record_own_changes(db.filter_by_ids(self.rows, locked_ids))
             locked = db.lock_available_rows(candidates.all())
-        return [row for row in locked if row[0] in ids]
-
-    def _lock_after_sweep(
-        self, candidates: QuerySet[Job, RowT], locked: list[RowT]
-    ) -> list[RowT]:
-        """Try again while a sweep may hold the candidates that are missing from `locked`."""
-        deadline = clock.now() + SWEEP_WAIT_SECONDS
-        is_swept = {
-            "status": Status.PENDING,
-            "share__isnull": False,
-            "run_at__lte": db.DatabaseNow(),
-        }
-        while missing := {row[0] for row in candidates.all()} - {
-            row[0] for row in locked
-        }:
-            if not db.filter_by_ids(self.rows, missing, **is_swept).exists():
-                break
-            if clock.now() > deadline:
-                # Another transaction holds them, so don't wait again for each batch.
-                self._should_wait_for_sweep = False
-                break
-            time.sleep(_SWEEP_POLL_SECONDS)
-            locked = db.lock_available_rows(candidates.all())
-        return locked
+        return [row for row in locked if row[0] in locked_ids]
 
     def find_ids_no_longer_matching(
         self, ids: Collection[int], *, locked: bool = False
@@ -167,6 +214,16 @@ class JobSelection:
             "pk", *_CHANGE_DETECTION_COLUMNS
         ):
             self._state_hash_by_job_id[pk] = hash(tuple(version))
+
+
+@contextmanager
+def limit_lock_waits(may_wait: bool = True) -> Iterator[None]:
+    """Let only one action in the block wait in vain for locked jobs, or let none wait."""
+    token = _may_wait.set(may_wait)
+    try:
+        yield
+    finally:
+        _may_wait.reset(token)
 
 
 def split_by_status(

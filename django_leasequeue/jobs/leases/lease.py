@@ -350,7 +350,7 @@ def _force_release_batch(
     cancelled: set[int] = set()
     with db.write_transaction(rows):
         running = db.filter_by_ids(rows, ids, status=Status.RUNNING).order_by("pk")
-        locked = selection.lock(as_running_job_rows(running))
+        locked = selection.lock(ids, as_running_job_rows(running))
         # This transaction may have cancelled a running job, which takes effect only at
         # commit. If that job has since become pending again, lock it so that no worker
         # can start it before then.
@@ -359,7 +359,7 @@ def _force_release_batch(
             deferred_writes.ids_with_deferred_writes(rows, ids),
             status=Status.PENDING,
         )
-        selection.lock(pending_with_writes.order_by("pk").values_list("pk"))
+        selection.lock(ids, pending_with_writes.order_by("pk").values_list("pk"))
         # Skip jobs that were claimed again since the caller read them. Every claim
         # increments `claims`, and no claim can happen while the row is locked.
         targeted = [

@@ -19,6 +19,7 @@ from django_leasequeue.jobs.actions.retry_warnings import (
     find_outdated_jobs,
     get_restart_warnings,
 )
+from django_leasequeue.jobs.actions.selection import limit_lock_waits
 from django_leasequeue.jobs.actions.wording import Action
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.management.arguments import (
@@ -193,6 +194,7 @@ def add_action_arguments(subcommand: ActionSubcommand, parser: ArgumentParser) -
     add_common_arguments(parser)
 
 
+@limit_lock_waits()
 def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | None:
     """Select the jobs, ask for confirmation, apply the action and print the result.
 

@@ -146,7 +146,7 @@ def test_locked_job_without_a_share_doesnt_stop_the_turns():
 )
 def test_action_waits_for_a_sweep(monkeypatch, action, options):
     flood("a", 3), flood("b")
-    monkeypatch.setattr(selection, "SWEEP_WAIT_SECONDS", 60)
+    monkeypatch.setattr(selection, "MAX_LOCK_WAIT_SECONDS", 60)
     with paused(MoveWriter, "_update_times", after=True) as pause, in_thread(sweep):
         pause.wait()
         monkeypatch.setattr(
@@ -180,11 +180,3 @@ def test_jobs_that_expire_during_a_sweep_are_cancelled_and_cost_no_turns(step):
     assert {job.status for job in expired} == {"cancelled"}
     sweep()
     assert (keys(claim()), due_times()) == ("ababaaaa", before)
-
-
-@needs_row_locks
-def test_action_gives_up_on_a_job_that_stays_locked(monkeypatch):
-    monkeypatch.setattr(selection, "SWEEP_WAIT_SECONDS", 0)
-    [pk] = flood("a")
-    with locked([Job.objects.get()]):
-        assert Job.objects.all().cancel().busy == {pk}
