@@ -40,6 +40,8 @@ _BYTES_PER_MIB = 1024 * 1024
 # Each child's memory limit is a random fraction of --max-memory between this value and
 # 1, so that children that grow at the same rate aren't replaced together.
 _MIN_MEMORY_LIMIT_FRACTION = 0.9
+# Seconds for which a drain's idle children wait for one that polls again, and may be stuck.
+_INITIAL_POLL_TIMEOUT_SECONDS = 5.0
 # The process states for "stopped by a signal" and "stopped by a debugger"; see proc_pid_stat(5).
 _PROC_STATE_STOPPED, _PROC_STATE_TRACED = "T", "t"
 
@@ -76,6 +78,8 @@ class ChildProcess:
         self.may_have_missed_jobs = False
         # While the child asks to claim again: the number of its latest idle report.
         self.resume_request: int | None = None
+        # While the child polls again after being idle: until when the others wait for it.
+        self.poll_deadline, self.poll_timeout = 0.0, _INITIAL_POLL_TIMEOUT_SECONDS
         # Whether the child was stopped by a signal at the last is_suspended() call.
         self._was_suspended = False
         # A child "is retiring" once it has stopped claiming and is only finishing its

@@ -248,11 +248,19 @@ class Supervisor:
         """Let the idle children that have asked claim again, unless they are to stop.
 
         Call this after the checks for idle children. If a request were answered as it is
-        read, a child that polls often would never be seen idle.
+        read, a child that polls often would never be seen idle. Slow polls would likewise
+        keep overlapping, so idle children wait while the drain's last polls are under way.
         """
-        for _, child in self._child_pool.get_running_children():
+        now = clock.now()
+        children = [child for _, child in self._child_pool.get_running_children()]
+        deadlines = [child.poll_deadline for child in children if not child.is_idle]
+        for child in children:
+            if child.is_idle and now < min(deadlines, default=0):
+                continue
             number, child.resume_request = child.resume_request, None
             if number and not (self.stop.is_requested or child.stop_requested):
+                if child.is_idle:
+                    child.poll_deadline = now + child.poll_timeout
                 child.is_idle = False
                 child.send({"do": "resume", "report": number})
 
@@ -623,7 +631,7 @@ class Supervisor:
                 child.is_idle = child.may_have_missed_jobs = False
                 self._lease_keeper.register_claim_token(UUID(token), child)
             case {"do": "claimed", "token": token, "term": term, "ids": ids}:
-                slot.last_claim_at = clock.now()
+                slot.last_claim_at, child.poll_deadline = clock.now(), 0
                 self._lease_keeper.add_claimed_jobs(UUID(token), {tuple(term): ids})
             case {"do": "unused", "token": token}:
                 self._lease_table.remove_token(UUID(token))
@@ -663,6 +671,9 @@ class Supervisor:
                 self._lease_keeper.add_stack_reply(request_id, reply)
             case {"do": "idle"}:
                 child.is_idle = not child.may_have_missed_jobs
+                if 0 < child.poll_deadline <= clock.now():
+                    child.poll_timeout *= 2  # The child was slow, but not stuck.
+                child.poll_deadline = 0
             case {"do": "ask", "report": number}:
                 child.resume_request = number
             case {"do": "usage", "counts": counts}:

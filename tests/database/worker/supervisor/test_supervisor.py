@@ -27,11 +27,22 @@ from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.messages import StallReport
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
-from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
+from django_leasequeue.worker.supervisor import (
+    child_pool,
+    child_process,
+    lease_table,
+    supervisor,
+)
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
-from tests.support.helpers import Pause, eventually, in_thread, worker_environment
+from tests.support.helpers import (
+    DEADLINE,
+    Pause,
+    eventually,
+    in_thread,
+    worker_environment,
+)
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, options, status_counts, with_worker_tasks
@@ -437,6 +448,146 @@ def test_drain_ends_although_its_child_polls_between_any_two_reads(monkeypatch):
     with in_thread(worker.run):
         pass
     assert worker.stop.reason == stopping.NOTHING_IS_DUE
+
+
+def test_drain_ends_although_its_childrens_polls_overlap(monkeypatch):
+    """Each poll lasts until the other child polls too, or has been told to wait."""
+    monkeypatch.setattr(os, "environ", worker_environment({"POLL_INTERVAL": 0.01}))
+    monkeypatch.setattr(child_process, "_INITIAL_POLL_TIMEOUT_SECONDS", DEADLINE)
+    worker = Supervisor(options(drain=True, processes=2), DrainProgress())
+    handle, resume = worker._handle_child_message, worker._resume_idle_children
+    delayed, polls = {}, []
+
+    def delay_from_idle_report(slot, child, message):
+        if message["do"] == "idle" or (child in delayed and message["do"] == "ask"):
+            delayed.setdefault(child, []).append((slot, child, message))
+        else:
+            handle(slot, child, message)
+
+    def resume_and_end_oldest_poll():
+        resume()
+        children = [child for _, child in worker._child_pool.get_running_children()]
+        if len(polls) > 3:
+            worker.stop.request(StopLevel.GRACEFUL, "the drain lingers")
+        elif (
+            delayed
+            and sum(bool(c in delayed or c.resume_request) for c in children) == 2
+        ):
+            polls.append(next(iter(delayed)))
+            for arguments in delayed.pop(polls[-1]):
+                handle(*arguments)
+            worker._wakeup_pipe.wake()
+
+    monkeypatch.setattr(worker, "_handle_child_message", delay_from_idle_report)
+    monkeypatch.setattr(worker, "_resume_idle_children", resume_and_end_oldest_poll)
+    with in_thread(worker.run):
+        pass
+    assert worker.stop.reason == stopping.NOTHING_IS_DUE
+
+
+def test_drain_goes_on_while_a_polling_child_is_suspended(monkeypatch):
+    monkeypatch.setattr(os, "environ", worker_environment({"POLL_INTERVAL": 0.01}))
+    monkeypatch.setattr(child_process, "_INITIAL_POLL_TIMEOUT_SECONDS", 0.5)
+    worker = Supervisor(options(drain=True, processes=2), DrainProgress())
+    check, send = worker._check_drain_finished, ChildProcess.send
+    suspended, idle = [], []
+
+    def suspend_at_first_resume(child, message):
+        if message["do"] == "resume" and not suspended:
+            os.kill(child.pid, signal.SIGSTOP)
+            suspended.append(child)
+        send(child, message)
+
+    def check_once_suspended():
+        if suspended:
+            children = worker._child_pool.get_running_children()
+            idle.extend(child for _, child in children if child.is_idle)
+            check()
+
+    monkeypatch.setattr(ChildProcess, "send", suspend_at_first_resume)
+    monkeypatch.setattr(worker, "_check_drain_finished", check_once_suspended)
+    with in_thread(worker.run):
+        try:
+            eventually(lambda: idle)
+            job = tasks.add.dispatch(1, 2).job
+            eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
+        finally:
+            os.kill(suspended[0].pid, signal.SIGCONT)
+    assert worker.stop.reason == stopping.NOTHING_IS_DUE
+
+
+@pytest.fixture
+def ending_drain(monkeypatch):
+    """Return a drain whose child `polling` was resumed, so that its child `idle` must wait.
+
+    The supervisor is never run, and the clock stands still at `now`.
+    """
+    worker = Supervisor(options(drain=True), DrainProgress())
+    worker._wakeup_pipe.close()
+    worker._lease_keeper = Mock()
+    slot, drain = child_pool.ChildSlot(1, None), SimpleNamespace(now=100.0, children=[])
+    monkeypatch.setattr(clock, "now", lambda: drain.now)
+    worker._child_pool.get_running_children = lambda: [
+        (slot, c) for c in drain.children
+    ]
+
+    def add_child():
+        flags = ("is_idle", "stop_requested", "may_have_missed_jobs", "resume_request")
+        child = Mock(poll_deadline=0, poll_timeout=5, **dict.fromkeys(flags, False))
+        drain.children.append(child)
+        return child
+
+    def report(child, kind):
+        message = {"token": uuid.uuid4().hex, "term": (), "ids": [1], "report": 1}
+        worker._handle_child_message(slot, child, {"do": kind, **message})
+
+    def may_poll(child):
+        child.send.reset_mock()
+        report(child, "ask")
+        worker._resume_idle_children()
+        return child.send.called
+
+    drain.add_child, drain.report, drain.may_poll = add_child, report, may_poll
+    drain.polling, drain.idle = add_child(), add_child()
+    for child in drain.children:
+        report(child, "idle")
+    assert may_poll(drain.polling)
+    assert not may_poll(drain.idle)
+    return drain
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(lambda d: d.report(d.polling, "claimed"), id="finds a job"),
+        pytest.param(lambda d: d.report(d.polling, "idle"), id="finds nothing"),
+        pytest.param(lambda d: d.children.remove(d.polling), id="exits"),
+        pytest.param(lambda d: setattr(d, "now", d.now + 5), id="is stuck"),
+        # That child is busy, is starting, or runs a release that doesn't ask to poll.
+        pytest.param(lambda d: d.add_child(), id="isn't the last"),
+    ],
+)
+def test_idle_child_stops_waiting_if_the_polling_child(ending_drain, event):
+    event(ending_drain)
+    assert ending_drain.may_poll(ending_drain.idle)
+
+
+def test_idle_child_waits_longer_after_a_slow_poll(ending_drain):
+    drain = ending_drain
+    drain.now += 8
+    drain.report(drain.polling, "idle")
+    drain.idle.resume_request = None
+    assert drain.may_poll(drain.polling)
+    drain.now += 8
+    assert not drain.may_poll(drain.idle)
+
+
+def test_late_request_of_a_busy_child_keeps_no_child_waiting(ending_drain):
+    """A child repeats its request, so one may cross the answer."""
+    drain = ending_drain
+    drain.report(drain.polling, "claimed")
+    assert drain.may_poll(drain.polling)
+    assert drain.may_poll(drain.idle)
 
 
 def open_files():
