@@ -544,10 +544,10 @@ def _iter_claim_events(
             )
         else:
             message_template = ngettext(
-                "Claimed %(count)d more time; no details were recorded. A claim is not "
-                "always a run: a busy worker releases jobs that it has not started.",
-                "Claimed %(count)d more times; no details were recorded. A claim is not "
-                "always a run: a busy worker releases jobs that it has not started.",
+                "Claimed %(count)d more time; no details were recorded. The task may "
+                "have snoozed, or a busy worker may have released the job unstarted.",
+                "Claimed %(count)d more times; no details were recorded. The task may "
+                "have snoozed, or a busy worker may have released the job unstarted.",
                 unrecorded_count,
             )
         data: dict[str, Any] = {"count": unrecorded_count, "unstarted": is_unstarted}

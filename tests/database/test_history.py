@@ -273,6 +273,7 @@ def test_unrecorded_claims_are_summarized():
     assert event.at is None
     assert event.data == {"count": 2, "unstarted": False, "workers": [WORKER]}
     assert event.words.startswith("Claimed 2 more times; no details were recorded.")
+    assert "The task may have snoozed" in event.words
 
 
 def test_claims_before_the_first_start_are_known_to_be_unstarted():
