@@ -377,9 +377,10 @@ def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
     }
     params = {"worker": job.worker, "until": format_local_time(job.processing_until)}
     if job.processing_until > diagnostics.now:
+        # A worker that was killed still counts as live for a minute.
         running_sentence = _(
-            "%(worker)s is running it and keeps renewing its lease, which now lasts until "
-            "%(until)s."
+            "%(worker)s holds its lease until %(until)s, and renews it if it is still running "
+            "the job."
         )
         if not is_live:
             running_sentence = _(

@@ -160,7 +160,11 @@ def test_running(worker):
     assert cause.data["worker"] == worker.name and cause.data["worker_is_live"]
     assert cause.data["until"] == job.processing_until
     assert cause.data["since"] == job.last_attempted_at
-    assert format_local_time(job.processing_until) in cause.sentence
+    # The sentence must also be true of a worker that was killed a moment ago.
+    assert cause.sentence == (
+        f"{worker.name} holds its lease until {format_local_time(job.processing_until)}, "
+        "and renews it if it is still running the job."
+    )
 
 
 @pytest.mark.parametrize(("seconds", "has_hint"), [(0, False), (600, True)])
