@@ -4,6 +4,7 @@ They are `cancel`, `retry`, `run-now`, `change`, `release` and `delete`. Each on
 selects jobs, asks for confirmation, changes the jobs and reports the result.
 """
 
+import shlex
 import sys
 from argparse import ArgumentParser, BooleanOptionalAction
 from collections import Counter
@@ -261,7 +262,8 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         context.print_json(by_key | cancelled)
     elif not context.is_quiet:
         print_action_results(context, action, ids_by_outcome)
-        _print_cancelled_dependents(context, cancelled)
+        if is_retry:
+            _print_cancelled_dependents(context, cancelled, ids_by_outcome["retried"])
         is_postponed = options.get("delay") or options.get("run_at")
         if is_postponed and ids_by_outcome["changed"] and context.arguments["state"]:
             context.stdout.write_text(
@@ -454,19 +456,29 @@ def print_action_results(
 
 
 def _print_cancelled_dependents(
-    context: CommandContext, cancelled: dict[str, list[int]]
+    context: CommandContext, cancelled: dict[str, list[int]], retried: set[int]
 ) -> None:
-    """After a retry, print the jobs that stay cancelled because of their dependencies."""
-    if ids := cancelled.get("cancelled_again"):
+    """After a retry, print the jobs that stay cancelled, and the command that resumes them."""
+    again, left = cancelled["cancelled_again"], cancelled["left_cancelled"]
+    is_truncated = len(left) == followers.MAX_REPORTED_CANCELLED_JOBS
+    if again:
         context.stdout.write_text(
             "Cancelled again, since a job that they follow did not succeed: "
-            f"{format_job_ids(ids)}. See 'jobs why' and 'jobs resume'."
+            f"{format_job_ids(again)}. See 'jobs why'."
         )
-    if ids := cancelled.get("left_cancelled"):
-        is_truncated = len(ids) == followers.MAX_REPORTED_CANCELLED_JOBS
+    if left:
         context.stdout.write_text(
-            f"These followers stay cancelled unless you use 'jobs resume' or retry them too"
-            f"{f' (the first {len(ids)})' if is_truncated else ''}: {' '.join(map(str, ids))}"
+            "These followers stay cancelled unless you resume or retry them too"
+            f"{f' (the first {len(left)})' if is_truncated else ''}: {' '.join(map(str, left))}"
+        )
+    # The retry's filters no longer match. Unlisted followers are found through `retried`.
+    if ids := sorted(retried if is_truncated else {*again, *left}):
+        command = ["manage.py", "jobs", "resume", *map(str, ids)]
+        if context.arguments["database"]:
+            command.append(f"--database={context.database}")
+        context.stdout.write_text(
+            f"To resume those that a failure cancelled, run:\n  {shlex.join(command)}",
+            lines=True,
         )
 
 

@@ -176,6 +176,14 @@ def test_retry_confirmation_offers_to_resume(admin_client, broken, select_across
     assert f"{len(expected)} jobs will continue" in confirm(admin_client, url, html)
 
 
+def test_followers_can_be_resumed_after_a_retry(admin_client, broken):
+    """The message after a retry advises this, and links to the followers."""
+    select(broken[1]).retry()
+    assert has_button(admin_client, broken[2])
+    html = admin_client.get(url := resume_url(broken[2])).text
+    assert "2 jobs will continue" in confirm(admin_client, url, html)
+
+
 def test_only_a_retry_that_leaves_followers_cancelled_warns(admin_client, broken):
     html = admin_client.get(f"{JOBS}{broken[1].pk}/retry/").text
     assert f'<form method="get" action="{resume_url(broken[1])}">' in html

@@ -1,6 +1,7 @@
 """Tests for retrying followers (dependent jobs) with or without their predecessors."""
 
 import json
+import shlex
 from io import StringIO
 
 import pytest
@@ -135,7 +136,10 @@ def succeed(job):
 
 def test_command_lists_followers_that_stay_cancelled(stopped_chain):
     a, b, c = (job.pk for job in stopped_chain)
-    assert run_jobs_command("retry", a, "--yes").endswith(f"retry them too: {b} {c}")
+    assert run_jobs_command("retry", a, "--yes").endswith(
+        f"retry them too: {b} {c} To resume those that a failure cancelled, run: "
+        f"manage.py jobs resume {b} {c}"
+    )
     assert f"did not succeed: {c}." in run_jobs_command("retry", c, "--yes")
     answer = json.loads(run_jobs_command("retry", b, "--yes", "--json"))
     assert (answer["left_cancelled"], answer["cancelled_again"]) == ([c], [])
@@ -145,7 +149,37 @@ def test_command_lists_followers_that_stay_cancelled(stopped_chain):
 def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
     monkeypatch.setattr(followers, "MAX_REPORTED_CANCELLED_JOBS", 1)
     a, b, _ = stopped_chain
-    assert run_jobs_command("retry", a.pk, "--yes").endswith(f"(the first 1): {b.pk}")
+    assert f"(the first 1): {b.pk} To" in run_jobs_command("retry", a.pk, "--yes")
+
+
+def run_printed_command(output):
+    return run_jobs_command(*shlex.split(output.split("manage.py jobs")[1]), "--yes")
+
+
+@pytest.mark.parametrize("limit", [1, 100])
+def test_printed_command_resumes_all_followers(monkeypatch, limit):
+    monkeypatch.setattr(followers, "MAX_REPORTED_CANCELLED_JOBS", limit)
+    for _ in range(2):
+        jobs = dispatch(chain(fail.using(max_attempts=1).spec(), spec()))
+    run_jobs(raises=False)
+    error = row(jobs[0])["errors"][-1]["exception_class"].rpartition(".")[2]
+    output = run_jobs_command("retry", "--error", error, "--yes")
+    assert run_printed_command(output) == "Resumed: 2 jobs."
+
+
+def test_printed_command_resumes_a_job_that_was_cancelled_again(stopped_chain):
+    run_printed_command(run_jobs_command("retry", stopped_chain[2].pk, "--yes"))
+    assert states(stopped_chain) == ["pending", "blocked", "blocked"]
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_printed_command_keeps_the_database():
+    jobs = Job.objects.using("other")
+    (first, _), _ = jobs.dispatch_many(chain(spec(), spec()))
+    jobs.filter(pk=first.pk).update(status="failed", finished_at=DatabaseNow())
+    jobs.start_after_groups()
+    output = run_jobs_command("retry", first.pk, "--database=other", "--yes")
+    assert run_printed_command(output) == "Resumed: 1 job."
 
 
 def test_why_does_not_blame_predecessor_that_later_succeeded(stopped_chain):
