@@ -126,7 +126,8 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
                 f"{unknown.task!r}, for example job {unknown.example_job_id}. "
                 "Workers postpone such jobs a few times, then fail them.",
                 "If the task was renamed, add its old name to @task(aliases=[...]). Otherwise "
-                f"cancel the jobs: 'manage.py jobs cancel --task {unknown.task}'.",
+                f"cancel the jobs: 'manage.py jobs cancel --task {unknown.task} "
+                f"--database {alias}'.",
             )
         for mismatch in find_argument_mismatches(alias):
             yield make_check_message(

@@ -206,9 +206,12 @@ class Command(QueueCommand):
             check_for_old_workers(queues.db)
         if changed and until is None:
             jobs = "No job" if is_global else "None of its jobs"
+            options = ["--all" if is_global else name]
+            if arguments["database"]:
+                options.append(f"--database={queues.db}")
             return (
                 f"Paused {subject}. {jobs} will start until you run 'manage.py "
-                f"resumequeue {'--all' if is_global else shlex.quote(name)}'."
+                f"resumequeue {shlex.join(options)}'."
             )
         row = queues.filter(name=name).paused().first()
         if row is None and until is not None:

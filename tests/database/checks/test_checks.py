@@ -118,7 +118,9 @@ def test_w115_pending_jobs_of_unknown_task():
     assert message_ids([message]) == ["W115"]
     assert "has 8 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
     assert f"for example job {first.pk}." in message.msg
-    assert "--task shop.tasks.gone" in message.hint
+    assert "--task shop.tasks.gone --database default'" in message.hint
+    call_command(*message.hint.split("'")[1].split()[1:], "--yes", stdout=StringIO())
+    assert run_server_checks() == []
 
 
 def test_w115_accepts_task_alias():

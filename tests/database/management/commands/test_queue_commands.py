@@ -92,10 +92,10 @@ def test_pause_works_when_task_import_fails(run_command, monkeypatch):
 
 
 def test_database_option(run_command):
-    run_command("pausequeue", "mail", "--database=other")
+    hint = run_command("pausequeue", "mail", "--database=other").out
     assert Queue.objects.using("other").get().is_paused
     assert not Queue.objects.exists()
-    run_command("resumequeue", "mail", "--database=other")
+    run_command(*re.search(r"'manage.py (.+)'", hint)[1].split())
     assert not Queue.objects.using("other").get().is_paused
 
 
