@@ -253,6 +253,7 @@ class Supervisor:
         """
         now = clock.now()
         children = [child for _, child in self._child_pool.get_running_children()]
+        # The deadline of a busy or starting child is 0, so no child waits beside one.
         deadlines = [child.poll_deadline for child in children if not child.is_idle]
         for child in children:
             if child.is_idle and now < min(deadlines, default=0):
