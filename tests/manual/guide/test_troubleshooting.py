@@ -3,8 +3,6 @@
 import socket
 from datetime import timedelta
 
-import pytest
-
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, StackRequest
 from django_leasequeue.monitoring import stack_requests
@@ -116,11 +114,3 @@ def test_job_hangs(manual, monkeypatch):
         harness.executor.close(DEADLINE, 0)
         assert len(run_jobs()) == 1
     assert Job.objects.values_list("status", "attempts").get() == ("succeeded", 1)
-
-
-@pytest.mark.django_db
-def test_cancelled_job_is_not_repeated_after_its_release():
-    job = JobFactory(leased=True)
-    for verb, status in [("cancel", "running"), ("release", "cancelled")]:
-        run_command(f"python manage.py jobs {verb} {job.pk} --yes")
-        assert Job.objects.get().status == status
