@@ -126,7 +126,7 @@ def list_arguments(parser: argparse.ArgumentParser) -> dict[str, str]:
 
 def list_filters() -> dict[str, str]:
     """Return the list items of the filters, as the subcommands that change jobs have them."""
-    return omit(list_arguments(get_parser("jobs cancel")), ["ids", "yes", "json"])
+    return omit(list_arguments(get_parser("jobs release")), ["ids", "yes", "json"])
 
 
 def omit(items: dict[str, str], keys: Container[str]) -> dict[str, str]:
