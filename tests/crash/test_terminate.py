@@ -130,9 +130,8 @@ def test_slow_neighbour_runs_again_without_losing_an_attempt(
 
 
 @pytest.mark.server
-def test_drain_runs_the_other_suspects_after_one_is_terminated(worker, announcement):
+def test_drain_runs_a_job_that_waited_for_a_terminated_suspect(worker, announcement):
     job = runaway_tasks.sleep.using(concurrency="k").dispatch(announcement.path).job
-    other = tasks.add.dispatch(1, 2).job
     Job.objects.update(suspect=1, recoveries=1)
     waiting = tasks.add.using(concurrency="k", delay=3600).dispatch(1, 2).job
     process = worker("--drain")
@@ -141,11 +140,8 @@ def test_drain_runs_the_other_suspects_after_one_is_terminated(worker, announcem
 
     job.cancel(terminate=True)
     assert process.wait() == 0
-    assert [row(one)["status"] for one in (job, other, waiting)] == [
-        Status.CANCELLED,
-        Status.SUCCEEDED,
-        Status.SUCCEEDED,
-    ]
+    assert row(job)["status"] == Status.CANCELLED
+    assert row(waiting)["status"] == Status.SUCCEEDED
 
 
 def test_task_that_holds_the_gil_is_killed(worker, announcement):

@@ -567,15 +567,13 @@ class Supervisor:
             # in a process of their own, so start that process now.
             self._request_child_for_isolated_jobs()
         slot = self._child_pool.get_slot(child)
-        if slot.is_for_isolated_jobs and child.terminated_jobs:
-            # Other suspects may be due, and so may the jobs that waited for this one.
-            self._request_child_for_isolated_jobs()
-            self._require_new_claims()
         if child.was_replaced:
             slot.children_awaiting_job_release -= 1
-            self._require_new_claims()
         else:
             slot.on_jobs_released(self.stop.is_requested)
+        # No child may follow a terminated suspect's, but jobs may have waited for it.
+        if child.was_replaced or child.terminated_jobs:
+            self._require_new_claims()
 
     def _require_new_claims(self) -> None:
         """Keep --drain going until the children have looked for jobs that were just released."""
