@@ -292,6 +292,20 @@ class TestTerminateJobs:
                 worker._handle_child_message(slot, child, {"do": "terminating"})
         assert slot.retiring_children == [child] and not child.kill.called
 
+    def test_drain_polls_again_after_a_suspect_is_terminated(self):
+        worker, _, child = self.start({self.JOB}, set())
+        child.is_idle = True
+        assert worker._child_pool.is_idle
+        exited = Mock(
+            slot_number=2,
+            crash_reason=None,
+            stall_report=None,
+            was_replaced=False,
+            terminated_jobs={self.OTHER},
+        )
+        worker._on_jobs_released(exited, {2})
+        assert not worker._child_pool.is_idle
+
 
 def test_killed_run_is_reported_only_to_a_child_that_is_not_stopping():
     """A child that was asked to stop may no longer read its messages."""
