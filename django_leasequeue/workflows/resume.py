@@ -23,7 +23,7 @@ from django.db import connections
 from django_leasequeue import clock, db
 from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.actions.action_log import log_job_changes
-from django_leasequeue.jobs.actions.selection import JobSelection, limit_lock_waits
+from django_leasequeue.jobs.actions.selection import JobSelection, allow_lock_waits
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
 from django_leasequeue.steps.resuming import list_jobs_with_steps
 from django_leasequeue.tasks.job_spec import DedupKey
@@ -85,7 +85,7 @@ def list_warnings(
 
 
 # Poll here instead of in retry(), because each attempt needs a new plan.
-@limit_lock_waits(may_wait=False)
+@allow_lock_waits(False)
 def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResult:
     """Carry out a plan, and return a ResumeResult.
 

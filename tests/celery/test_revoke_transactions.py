@@ -13,8 +13,10 @@ from django.db import connection, connections, transaction
 from django_leasequeue.contrib.celery.canvas import ending
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.extensions import dispatch_prepared
+from django_leasequeue.jobs.actions import selection
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo
+from tests.support import job_rows
 from tests.support.helpers import DEADLINE, run_together, together
 
 pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
@@ -161,6 +163,18 @@ def test_revoke_outlasts_another_that_is_rolled_back():
             result.revoke()
 
     run_together([hold, revoke])
+    assert get_statuses() == ["cancelled"]
+
+
+@on_servers
+def test_transaction_leaves_a_locked_job_to_its_commit(monkeypatch):
+    monkeypatch.setattr(selection, "MAX_LOCK_WAIT_SECONDS", DEADLINE)
+    monkeypatch.delattr(selection, "time")  # A pause would fail.
+    result = add.delay(1, 2)
+    with job_rows.locked([get_job(result)]) as unlock, transaction.atomic():
+        result.revoke()
+        assert get_statuses() == ["pending"]
+        unlock()
     assert get_statuses() == ["cancelled"]
 
 

@@ -45,7 +45,7 @@ from django_leasequeue.admin.errors.cause_descriptions import describe_selected_
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.actions.change import ChangeRequest
-from django_leasequeue.jobs.actions.selection import limit_lock_waits
+from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.wording import only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
@@ -386,7 +386,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Return more context for confirming an action. `job` is None in the change list."""
         return {}
 
-    @limit_lock_waits()
     def _run_action(
         self,
         request: HttpRequest,
@@ -420,7 +419,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
             if job_action is RETRY_ACTION
             else list(sorted_id_batches(ids))
         )
-        for index, batch in enumerate(id_batches):
+        busy: set[int] = set()
+        for index, (batch, may_wait) in enumerate(iter_batches(id_batches, busy)):
             rows = self.get_queryset(request).using(alias).order_by()
             jobs = {job.pk: job for job in rows.filter(pk__in=batch).only("task")}
             chosen: QuerySet[Job] = table.filter(pk__in=[*jobs])
@@ -430,13 +430,16 @@ class JobActionsAdmin(ReadOnlyAdmin):
             if error_filter:
                 chosen = error_filter.filter_batch(chosen, batch)
             try:
-                with dispatched_by(get_admin_user_label(request)):
+                with (
+                    dispatched_by(get_admin_user_label(request)),
+                    allow_lock_waits(may_wait),
+                ):
                     batch_results = job_action.apply(chosen, **options)
             except DatabaseError:
                 if connections[alias].in_atomic_block:
                     raise
                 logger.exception("Not all jobs could be changed (%s).", job_action.name)
-                results["refused"] = dict.fromkeys(chain(*id_batches[index:]))
+                results["refused"] = dict.fromkeys(chain(batch, *id_batches[index:]))
                 break
             batch_results["unmatched"] = dict.fromkeys(
                 set(jobs).difference(*batch_results.values())
@@ -444,12 +447,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
             batch_results.setdefault("gone", {}).update(
                 dict.fromkeys(set(batch) - jobs.keys())
             )
+            busy.update(batch_results.pop("busy", ()))
             for outcome, outcome_ids in batch_results.items():
                 results.setdefault(outcome, {}).update(outcome_ids)
                 changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
                 self._log_changed_jobs(request, job_action, outcome, changed)
                 if only_reschedules(outcome, options):
                     rescheduled += changed
+        results["busy"] = dict.fromkeys(busy)
         self._show_result_messages(request, job_action, results)
         if warning := _get_suspended_jobs_warning(rescheduled):
             self.message_user(request, warning, messages.WARNING)

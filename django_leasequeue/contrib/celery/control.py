@@ -38,6 +38,7 @@ from django_leasequeue.contrib.celery.messages import (
 )
 from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
 from django_leasequeue.extensions import get_setting, will_commit
+from django_leasequeue.jobs.actions.selection import allow_lock_waits
 from django_leasequeue.models import Job
 from django_leasequeue.worker.context import JobContext
 
@@ -122,7 +123,7 @@ def _revoke(
     """Record a revocation and cancel its jobs.
 
     Waiting for a lock in a transaction could deadlock. A transaction therefore does only
-    the part that skips locked rows, and the whole revoke follows its commit.
+    the part that needs no wait, and the whole revoke follows its commit.
     """
 
     def revoke(may_wait: bool = True) -> None:
@@ -194,6 +195,8 @@ def _get_message(job: Job) -> TaskMessage:
         return TaskMessage.from_job(get_app(), job.task, task_id, fields)
 
 
+# A revoke that may wait does so below, and any other is repeated after the commit.
+@allow_lock_waits(False)
 def _cancel(
     jobs: Iterator[Job], statuses: tuple[str, ...], *, may_wait: bool
 ) -> list[Job]:

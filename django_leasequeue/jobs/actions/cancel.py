@@ -73,18 +73,18 @@ def cancel(selection: JobSelection, terminate: bool = False) -> CancelResult:
     """
     rows = selection.rows
     result = CancelResult(set(), set(), set(), set(), set())
+    unwritten: set[int] = set()
+    request = partial(_request_cancel, rows, terminate, unwritten)
     for ids in selection.iter_attempts(result.busy):
         apply_in_batches(result, partial(_cancel_batch, selection), rows, ids)
-    for batch in sorted_id_batches(result.requested):
-        try:
-            deferred_writes.defer_until_commit(
-                rows, partial(_request_cancel, rows, terminate), batch
-            )
-        except Error as error:
-            if not db.is_lock_timeout(error, connections[rows.db]):
-                raise
-            result.requested.difference_update(batch)
-            result.busy.update(batch)
+        for batch in sorted_id_batches(result.requested.intersection(ids)):
+            try:
+                deferred_writes.defer_until_commit(rows, request, batch)
+            except Error as error:
+                if not db.is_lock_timeout(error, connections[rows.db]):
+                    raise
+    result.requested.difference_update(unwritten)
+    result.busy.update(unwritten)
     return result
 
 
@@ -124,25 +124,42 @@ def _cancel_batch(
     )
 
 
-def _request_cancel(rows: QuerySet[Job], terminate: bool, ids: set[int]) -> None:
-    """Ask the running jobs in `ids` to stop, and cancel any that have become pending again."""
-    write = partial(_write_cancel_requests, rows, terminate, sorted(ids))
-    keys = write_with_retries(rows, write)
-    slots.wake_waiting_jobs_on_commit(rows, keys)
+def _request_cancel(
+    rows: QuerySet[Job], terminate: bool, unwritten: set[int], ids: set[int]
+) -> None:
+    """Ask the running jobs in `ids` to stop, and cancel any that have become pending again.
+
+    If an error is raised, the jobs that were not reached are added to `unwritten`.
+    """
+    # Wait for locked rows, since a worker may be requeuing or claiming a job that would
+    # otherwise miss its cancellation. Write the other rows first, since the wait may fail.
+    for may_wait in (False, True):
+        write = partial(_write_cancel_requests, rows, terminate, sorted(ids), may_wait)
+        try:
+            written, keys = write_with_retries(rows, write)
+        except Error:
+            unwritten.update(ids)
+            raise
+        slots.wake_waiting_jobs_on_commit(rows, keys)
+        if not (ids := ids - written):
+            return
 
 
 def _write_cancel_requests(
-    rows: QuerySet[Job], terminate: bool, ids: list[int]
-) -> Counter[str]:
-    """Write the requests, and return the concurrency keys of the cancelled jobs."""
-    # Wait for locked rows instead of skipping them. A worker may be requeuing or
-    # claiming one of these jobs right now, and that job would otherwise miss its
-    # cancellation.
-    unfinished = Q(status__in=UNFINISHED_STATUSES)
+    rows: QuerySet[Job], terminate: bool, ids: list[int], may_wait: bool
+) -> tuple[set[int], Counter[str]]:
+    """Write the requests. Return the ids written, and the cancelled jobs' concurrency keys."""
     columns = "pk", "status", "claims", "concurrency_key", "limits", DATABASE_NOW
-    statuses = rows.values_list(*columns, named=True)
+    if may_wait:
+        statuses = rows.values_list(*columns, named=True)
+        unfinished = Q(status__in=UNFINISHED_STATUSES)
+        locked = db.lock_rows_still_matching(statuses, ids, unfinished)
+    else:
+        jobs = db.filter_by_ids(rows, ids, status__in=UNFINISHED_STATUSES).order_by(
+            "pk"
+        )
+        locked = db.lock_available_rows(jobs.values_list(*columns, named=True))
     keys: Counter[str] = Counter()
-    locked = db.lock_rows_still_matching(statuses, ids, unfinished)
     pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
     running = {row.pk: row.claims for row in locked if row.status == Status.RUNNING}
     now: Any = locked[0][-1] if locked else None
@@ -158,7 +175,7 @@ def _write_cancel_requests(
             details = {pk: {"terminate": claims} for pk, claims in running.items()}
             changes |= build_user_event_update_per_job(CANCEL_REQUESTED, now, details)
         db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
-    return keys
+    return {row.pk for row in locked}, keys
 
 
 def _build_cancel_columns(now: datetime) -> JobColumns:

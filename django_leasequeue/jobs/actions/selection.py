@@ -50,8 +50,9 @@ _CHANGE_DETECTION_COLUMNS = (
 )
 # Seconds for which an action keeps trying the jobs that were locked at its first attempt.
 MAX_LOCK_WAIT_SECONDS = 3.0
-# Whether actions may still wait for locked jobs. None outside limit_lock_waits().
-_may_wait: ContextVar[bool | None] = ContextVar("may_wait", default=None)
+# Maximum number of busy jobs that iter_batches() adds to the last batch.
+_MAX_CARRIED_JOBS = 10_000
+_may_wait = ContextVar("may_wait", default=True)
 
 ModelT = TypeVar("ModelT", bound=Model)
 RowT = TypeVar("RowT", bound=tuple[Any, ...])
@@ -119,11 +120,7 @@ class JobSelection:
         """
         yield self.ids
         deadline = clock.now() + MAX_LOCK_WAIT_SECONDS
-        while self._should_wait_for(busy):
-            if clock.now() >= deadline:
-                if _may_wait.get():
-                    _may_wait.set(False)
-                return
+        while clock.now() < deadline and self._should_wait_for(busy):
             time.sleep(random.uniform(0.01, 0.05))
             # Include all skipped jobs, since they may depend on the locked ones.
             ids = sorted(busy.union(conflicts or ()))
@@ -136,7 +133,7 @@ class JobSelection:
     def _should_wait_for(self, busy: set[int]) -> bool:
         """Return whether another attempt may reach one of these jobs."""
         return (
-            _may_wait.get() is not False
+            _may_wait.get()
             and any(
                 set(batch) - self.find_ids_no_longer_matching(batch)
                 for batch in sorted_id_batches(busy & self._missed_ids)
@@ -217,13 +214,29 @@ class JobSelection:
 
 
 @contextmanager
-def limit_lock_waits(may_wait: bool = True) -> Iterator[None]:
-    """Let only one action in the block wait in vain for locked jobs, or let none wait."""
+def allow_lock_waits(may_wait: bool) -> Iterator[None]:
+    """Set whether the actions in the block try locked jobs again."""
     token = _may_wait.set(may_wait)
     try:
         yield
     finally:
         _may_wait.reset(token)
+
+
+def iter_batches(
+    batches: list[list[int]], busy: set[int]
+) -> Iterator[tuple[list[int], bool]]:
+    """Yield (ids, may_wait) for a caller that applies an action to each batch separately.
+
+    The caller adds the jobs that were busy to `busy`. They are moved into the last batch,
+    which is the only one that may wait, so that all batches share one deadline.
+    """
+    for batch in batches[:-1]:
+        yield batch, False
+    if batches:
+        carried = sorted(busy)[:_MAX_CARRIED_JOBS]
+        busy.difference_update(carried)
+        yield carried + batches[-1], True
 
 
 def split_by_status(

@@ -20,7 +20,7 @@ from django_leasequeue.jobs.actions.retry_warnings import (
     find_outdated_jobs,
     get_restart_warnings,
 )
-from django_leasequeue.jobs.actions.selection import limit_lock_waits
+from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.wording import Action
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.management.arguments import (
@@ -195,7 +195,6 @@ def add_action_arguments(subcommand: ActionSubcommand, parser: ArgumentParser) -
     add_common_arguments(parser)
 
 
-@limit_lock_waits()
 def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | None:
     """Select the jobs, ask for confirmation, apply the action and print the result.
 
@@ -232,14 +231,16 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     matching = db.force_primary_key(matching)
     is_retry = action is wording.RETRY
     done = 0
-    for batch in (
+    batches = (
         retry.split_into_retry_batches(context.jobs, selected)
         if is_retry
-        else sorted_id_batches(selected)
-    ):
+        else list(sorted_id_batches(selected))
+    )
+    for batch, may_wait in iter_batches(batches, ids_by_outcome["busy"]):
         # Apply the filters again, since a job may have changed while the prompt was waiting.
         chosen = get_error_filter(context).filter_batch(matching, batch)
-        result = getattr(chosen, action.method_name)(**options)
+        with allow_lock_waits(may_wait):
+            result = getattr(chosen, action.method_name)(**options)
         ids_by_outcome["gone"].update(set(batch).difference(*result))
         for field, ids in ids_by_outcome.items():
             ids.update(getattr(result, field))

@@ -88,6 +88,52 @@ def test_command_and_admin_give_up_only_once(monkeypatch, pauses, admin_client):
 
 
 @needs_row_locks
+@pytest.mark.parametrize("via", ["command", "admin"])
+def test_long_lock_does_not_use_up_the_wait_of_other_batches(
+    monkeypatch, pauses, admin_client, via
+):
+    """The free job is handled before the wait, and each locked one is waited for."""
+    monkeypatch.setattr(batching, "BATCH_SIZE", 1)
+    jobs = stuck, *brief, free = JobFactory.create_batch(4)
+    with locked([stuck]), locked(brief) as unlock:
+
+        def check_and_unlock():
+            assert row(free)["status"] == "cancelled"
+            if pauses.count == MAX_PAUSES:
+                unlock()
+
+        pauses.action = check_and_unlock
+        if via == "admin":
+            html = perform_action(admin_client, "cancel", *jobs)
+            assert "3 jobs were cancelled" in html
+            assert f"has locked it; try again: {stuck.pk}." in html
+        else:
+            with pytest.raises(CommandError, match="1 job was not changed"):
+                call_command("jobs", "cancel", "--status", "pending", "--yes")
+    assert list(Job.objects.pending()) == [stuck]
+
+
+@needs_row_locks
+def test_running_job_is_asked_to_stop_before_the_wait(pauses):
+    held, running = JobFactory(), JobFactory(leased=True)
+    requests = []
+    pauses.action = lambda: requests.append(row(running)["cancel_requested_at"])
+    with locked([held]):
+        assert Job.objects.all().cancel().requested == {running.pk}
+    assert requests[0] is not None
+
+
+@needs_row_locks
+def test_locked_running_job_does_not_shield_the_others(monkeypatch):
+    monkeypatch.setattr(batching, "RETRY_SECONDS", 0.01)
+    held, free = JobFactory.create_batch(2, leased=True)
+    with locked([held]):
+        result = Job.objects.all().cancel(terminate=True)
+    assert (result.requested, result.busy) == ({free.pk}, {held.pk})
+    assert row(free)["cancel_requested_at"] and not row(held)["cancel_requested_at"]
+
+
+@needs_row_locks
 def test_other_jobs_are_committed_before_the_wait(monkeypatch, pauses):
     monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     held, *others = JobFactory.create_batch(3)

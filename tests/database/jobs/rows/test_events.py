@@ -55,7 +55,7 @@ def test_cancel_request_for_requeued_job_records_cancelled():
     """The job was running when cancel() read it, but is pending again."""
     job = JobFactory()
     with transaction.atomic():
-        cancel._write_cancel_requests(Job.objects.all(), [job.pk])
+        cancel._request_cancel(Job.objects.all(), False, set(), {job.pk})
     assert get_events(job) == [{"kind": "cancelled"}]
 
 
