@@ -447,9 +447,9 @@ def _explain_cancel_request(diagnostics: JobDiagnostics) -> list[Cause]:
         return []
     if events.is_termination_requested(job.events, job.claims):
         sentence = _(
-            "It is being terminated. Its process is stopped once the other jobs there have "
-            "finished, at the latest after the shutdown timeout. A worker without a supervisor, "
-            "or of release 0.3.0 or earlier, only asks the task to stop."
+            "Its termination was requested. The supervisor stops its process once the other jobs "
+            "there have finished, at the latest after the shutdown timeout. A worker that can't "
+            "do that only asks the task to stop."
         )
         return [
             Cause(CauseKind.CANCEL_REQUESTED, sentence, {"at": at, "terminate": True})

@@ -94,7 +94,7 @@ def test_cancel_offers_to_terminate_running_jobs(
     assert job_statuses() == ["running", "cancelled"]
     job_page = get_job_page(admin_client, running)
     assert ("Termination requested by admin" in job_page) is is_checked
-    assert ("It is being terminated." in job_page) is is_checked
+    assert ("Its termination was requested." in job_page) is is_checked
 
 
 @pytest.mark.parametrize("may_release", [True, False])

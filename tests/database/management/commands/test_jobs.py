@@ -741,7 +741,7 @@ def test_cancel_with_terminate(
     assert output.code == 0
     prompt = output.out.partition("[y/N]")[0]
     assert ("Celery tasks without acks_late" in prompt) is terminate
-    assert ("It is being terminated." in jobs("why", job.pk).out) is terminate
+    assert ("Its termination was requested." in jobs("why", job.pk).out) is terminate
     assert ("Termination requested" in jobs("show", job.pk).out) is terminate
 
 
