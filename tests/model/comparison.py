@@ -89,7 +89,7 @@ def agrees(call_, real, expected, model, in_transaction=False):
         optional_causes = set()
         if in_transaction:
             # Requests to a running job are only written to its row after the commit.
-            optional_causes |= {"cancel_requested", "superseded"}
+            optional_causes |= {"cancel_requested", "terminate", "superseded"}
         if in_transaction or any(j.limits or j.expires_at for j in model.jobs.values()):
             # Until a claim notices that a limit is full or that a job has expired, the
             # real queue reports the job as waiting for its turn.

@@ -235,8 +235,9 @@ class Replay:
         if operation == "settle":
             return (yield from self.settle(real, **arguments))
         if operation == "job_cancel":
+            terminate = arguments.get("terminate", False)
             names_by_result = yield from self.action(
-                "cancel", {}, [arguments["job"]], may_skip=True
+                "cancel", {}, [arguments["job"]], may_skip=True, terminate=terminate
             )
             return bool(names_by_result.keys() & {"cancelled", "requested"})
         if operation in DISPATCH_OPERATIONS:
@@ -383,7 +384,7 @@ class Replay:
         immediate = [job_name for job_name in jobs if job_name not in late]
         result = self.model.apply(call(operation, jobs=immediate, **arguments))
         if late:
-            self.deferred += [(name, _cancel) for name in late]
+            self.deferred += [(name, partial(_cancel, **arguments)) for name in late]
             result["requested"] = late
         return result
 
@@ -522,8 +523,8 @@ def _specs(dispatch):
     return [spec for stage in stages for spec in stage]
 
 
-def _cancel(model, name):
-    model.cancel([name])
+def _cancel(model, name, terminate=False):
+    model.cancel([name], terminate)
 
 
 def _supersede(newer, model, name):

@@ -43,6 +43,8 @@ from django_leasequeue.exceptions import (
     SignalTimeout,
     Snooze,
 )
+from django_leasequeue.jobs.actions.cancel import get_termination_requests
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.shares.sweep import Sweeper
@@ -86,6 +88,12 @@ _DATETIME_LITERALS = {
 # A claim that only advances the waiting lines of limited jobs is repeated, as a worker
 # would do, up to this many times.
 _MAX_POLLS = 20
+# Maps the model's reasons for a release to those that a supervisor records.
+_RELEASE_REASONS = {
+    "stopped": events.WORKER_SHUTDOWN,
+    "terminated": events.TERMINATED,
+    "neighbour terminated": events.OTHER_JOB_TERMINATED,
+}
 
 
 def register_tasks():
@@ -301,8 +309,8 @@ class Driver:
     def _queryset(self, names):
         return Job.objects.filter(pk__in=self._ids(names))
 
-    def cancel(self, jobs):
-        return _result_to_dict(self._queryset(jobs).cancel())
+    def cancel(self, jobs, terminate=False):
+        return _result_to_dict(self._queryset(jobs).cancel(terminate=terminate))
 
     def retry(self, jobs):
         return _result_to_dict(self._queryset(jobs).retry())
@@ -346,8 +354,8 @@ class Driver:
 
     # --- Job instance methods and status queries
 
-    def job_cancel(self, job):
-        return self.jobs[job].cancel()
+    def job_cancel(self, job, terminate=False):
+        return self.jobs[job].cancel(terminate=terminate)
 
     def job_retry(self, job):
         return self.jobs[job].retry()
@@ -381,7 +389,7 @@ class Driver:
             else cause.kind.value
             for cause in causes
             if cause.kind != "rate_backlog"
-        }
+        } | {"terminate" for cause in causes if cause.data.get("terminate")}
 
     # --- Workers
 
@@ -491,12 +499,13 @@ class Driver:
                 why = "worker_stops" if value == "stopped" else None
                 return outcomes.Released(lost=value == "lost", why=why)
 
-    def release(self, token, how):
+    def release(self, token, how, jobs=None):
         released = Job.objects.release(
             UUID(int=token),
+            None if jobs is None else self._ids(jobs),
             death="killed by SIGKILL" if how.startswith("died") else None,
             alone=how == "died alone",
-            why="worker_stops" if how == "stopped" else None,
+            why=_RELEASE_REASONS.get(how),
         )
         return set(map(JobId, released))
 
@@ -561,11 +570,13 @@ class Driver:
         steps = defaultdict(list)
         for step in Step.objects.all():
             steps[step.job_id].append(step)
+        jobs = Job.objects.order_by("pk")
+        terminations = get_termination_requests(QuerySet(Job), [job.pk for job in jobs])
         rows = {
             self.names[job.pk]: _normalize_row(
-                self._job_to_row(job, steps.pop(job.pk, []))
+                self._job_to_row(job, steps.pop(job.pk, []), terminations)
             )
-            for job in Job.objects.order_by("pk")
+            for job in jobs
         }
         assert not steps, "Steps have outlived their job."
         return rows
@@ -578,7 +589,7 @@ class Driver:
                 queue.name: _to_seconds(queue.resumes_at) or inf for queue in queues
             }
 
-    def _job_to_row(self, job, steps):
+    def _job_to_row(self, job, steps, terminations):
         superseded_by = job.superseded_by
         # Only a due job with a share may have a `run_at` other than its due time.
         has_valid_turn = job.share and job.run_at < job.due_at <= _to_datetime(self.now)
@@ -598,6 +609,7 @@ class Driver:
             "token": job.processing_token and job.processing_token.int,
             "lease_ends": _to_seconds(job.processing_until),
             "cancel_requested": job.cancel_requested_at is not None,
+            "must_terminate": (job.processing_token, job.pk) in terminations,
             "superseded_by": self.names.get(superseded_by, superseded_by),
         }
 
@@ -613,7 +625,7 @@ _COLUMNS = [
 _TIME_COLUMNS = ["expires_at", "finished_at", "dedup_until", "next_run_at"]
 _CONVERTED_FIELDS = [
     *("arg", "next_arg", "errors", "steps", "limits", "dedup_ttl", "awaits_jobs"),
-    *("token", "lease_ends", "cancel_requested", "superseded_by"),
+    *("token", "lease_ends", "cancel_requested", "must_terminate", "superseded_by"),
     *("run_at", "loops", "open_waits", "passed_waits", "signals"),
 ]
 

@@ -16,7 +16,7 @@ from tests.model.reference import LOOP_LENGTH, UNFINISHED_STATUSES, call
 FEATURES = {
     "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
     "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25, "waits": 40, "loops": 20,
-    "shares": 30,
+    "shares": 30, "terminate": 50,
 }  # fmt: skip
 # Maps operations to the feature without which they aren't drawn.
 REQUIRED_FEATURES = {
@@ -324,10 +324,16 @@ class RandomCalls:
     def sleep(self):
         return {"seconds": self._one_of([120, 900, 1200, 1800, 3600])}
 
-    def cancel(self):
+    def retry(self):
         return {"jobs": self._random_jobs()}
 
-    retry = run_now = remove = wait = cancel
+    run_now = remove = wait = retry
+
+    def cancel(self):
+        return {"jobs": self._random_jobs(), **self._random_termination()}
+
+    def _random_termination(self):
+        return {"terminate": True} if self._maybe_use_feature("terminate", 2, 3) else {}
 
     def resume_jobs(self):
         return {"jobs": self._random_jobs(), "keep_steps": self._maybe(1, 2)}
@@ -355,10 +361,13 @@ class RandomCalls:
     def resume(self):
         return {"queue": self._one_of([*sorted(self._model.paused), "default"])}
 
-    def job_cancel(self):
+    def job_retry(self):
         return {"job": self._random_job()}
 
-    job_retry = job_wait = why = job_cancel
+    job_wait = why = job_retry
+
+    def job_cancel(self):
+        return {"job": self._random_job(), **self._random_termination()}
 
     def job_resume(self):
         return {"job": self._random_job(), "keep_steps": self._maybe(1, 2)}
@@ -406,8 +415,14 @@ class RandomCalls:
         return {"outcomes": outcomes}
 
     def release(self):
+        token, jobs = self._random_token(), self._model.jobs.values()
+        terminated = [j.name for j in jobs if j.token == token and j.must_terminate]
+        if terminated and self._maybe(2, 3):
+            return {"token": token, "how": "terminated", "jobs": terminated}
+        if self._maybe_use_feature("terminate", 1, 5):
+            return {"token": token, "how": "neighbour terminated"}
         how = self._one_of(["stopped", "unstarted", "died", "died alone"])
-        return {"token": self._random_token(), "how": how}
+        return {"token": token, "how": how}
 
     def renew(self):
         return {"token": self._random_token()}

@@ -160,6 +160,7 @@ class Job:
     lease_ends: int | None = None
     is_first_run: bool = False
     cancel_requested: bool = False
+    must_terminate: bool = False  # Whether the supervisor must end the current run.
     rerun: bool = False
     next_arg: int | None = None
     next_run_at: int | None = None
@@ -464,8 +465,11 @@ class Model:
     # --- Managing jobs (jobs.md). `jobs` is a list of job names. Names of deleted jobs
     # are ignored.
 
-    def cancel(self, jobs):
-        """Cancel pending jobs immediately, and request the cancellation of running jobs."""
+    def cancel(self, jobs, terminate=False):
+        """Cancel pending jobs immediately, and request the cancellation of running jobs.
+
+        A request to `terminate` lasts exactly as long as the job's current run.
+        """
 
         def cancel(job):
             if job.status == "pending":
@@ -473,6 +477,7 @@ class Model:
                 return "cancelled"
             if job.status == "running":
                 job.cancel_requested = True
+                job.must_terminate |= terminate
                 job.withdraw_rerun()
                 return "requested"
             return "unchanged"
@@ -736,8 +741,8 @@ class Model:
 
     # --- Job instance methods and status queries
 
-    def job_cancel(self, job):
-        return bool(self.cancel([job]).keys() & {"cancelled", "requested"})
+    def job_cancel(self, job, terminate=False):
+        return bool(self.cancel([job], terminate).keys() & {"cancelled", "requested"})
 
     def job_retry(self, job):
         if "retried" not in self.retry([job]):
@@ -771,7 +776,8 @@ class Model:
     def why(self, job):
         """Return the kinds of the causes that job.why() reports (troubleshooting.md).
 
-        The model assumes that a live worker serves every queue.
+        "terminate" stands for that datum of the cause "cancel_requested". The model
+        assumes that a live worker serves every queue.
         """
         job = self.jobs.get(job)
         if job is None or job.status not in UNFINISHED_STATUSES:
@@ -782,6 +788,7 @@ class Model:
                 running=not lease_has_expired,
                 lease_past=lease_has_expired,
                 cancel_requested=job.cancel_requested,
+                terminate=job.must_terminate,
                 superseded=job.superseded_by is not None,
                 time_limit=job.timeout and not lease_has_expired,
             )
@@ -1173,14 +1180,16 @@ class Model:
         if not is_linked and not is_kept:
             self._delete(job)
 
-    def release(self, token, how):
-        """Release the jobs claimed with this token, and return their names.
+    def release(self, token, how, jobs=None):
+        """Release the jobs claimed with this token, or only `jobs`, and return their names.
 
         `how` is the reason: "unstarted" (the task never started), "stopped" (the worker
-        shut down), "died" (the process crashed) or "died alone" (it crashed while
-        running only this job).
+        shut down), "terminated" (the process was stopped to end these runs), "neighbour
+        terminated" (to end another run), "died" (it crashed) or "died alone" (it crashed
+        while running only this job).
         """
         runs = [run for run, run_token in self.runs.items() if run_token == token]
+        runs = [run for run in runs if jobs is None or run[0] in jobs]
         jobs = [job for run in runs if (job := self._get_leased_job(run))]
         for run in runs:
             del self.runs[run]
@@ -1209,6 +1218,7 @@ class Model:
         A request to rerun, cancel or supersede the job can override that status.
         """
         job.token = job.lease_ends = None
+        job.must_terminate = False
         continues = status == "pending" and job.has_records and not job.cancel_requested
         if job.rerun and not continues:
             self._start_round(job)

@@ -174,6 +174,34 @@ def _actions():
                 )
 
 
+def _termination():
+    """Yield scenarios in which job 1 is asked to terminate, or its supervisor ends it."""
+    terminate = call("cancel", jobs=[1], terminate=True)
+    end = call("release", token=1, how="terminated", jobs=[1])
+    key = {"concurrency": [("k", 1)]}
+    setups = _setups_by_state(dispatch(1, dedup={"id": "a"}, **key))
+    requests = {
+        "rerun": _duplicate(9, "rerun"),
+        "supersedes": _superseding_dispatch(9),
+        "terminate": terminate,
+    }
+    for state, setup in setups.items():
+        for name, competing_call in (COMPETING_CALLS[state] | requests).items():
+            yield f"{state}-{name}", Scenario(setup, terminate, competing_call)
+    requested = [*setups["running"], terminate, dispatch(2, **key)]
+    competing_calls = requests | {
+        "cancel": call("cancel", jobs=[1]),
+        "force_release": call("force_release", jobs=[1]),
+        "retry": call("retry", jobs=[1]),
+        "claim": claim(),
+    }
+    for name, competing_call in competing_calls.items():
+        yield f"end-{name}", Scenario(requested, competing_call, end)
+    rerun = [*requested, _duplicate(3, "rerun"), call("cancel", jobs=[2]), end]
+    yield "rerun-cancel-claim", Scenario(rerun, call("cancel", jobs=[1]), claim())
+    yield "rerun-terminate-claim", Scenario(rerun, terminate, claim())
+
+
 def _chains():
     chain = [dispatch(1, dedup={"id": "a"}), dispatch(2, after=[1])]
     takeover = [dispatch(3, dedup={"id": "a"}), *claim_and_settle(3)]
@@ -514,6 +542,7 @@ def _transactions():
         "cancel_retry": atomic(cancel, call("retry", jobs=[1])),
         "supersede_rerun": atomic(_superseding_dispatch(7), rerun),
         "rollback": atomic(cancel, rerun, commit=False),
+        "terminate_rerun": atomic(call("cancel", jobs=[1], terminate=True), rerun),
     }
     states = _setups_by_state(dispatch(1, dedup={"id": "a"}, concurrency=[("k", 1)]))
     competing_calls = {
@@ -533,6 +562,7 @@ def _all_scenarios():
     """Yield (name, scenario). Each name starts with the name of the function that built it."""
     families = [_dedup, _keys, _supersedes, _actions, _chains, _followers, _resume]
     families += [
+        _termination,
         _debounce,
         _expiry,
         _limits,

@@ -16,6 +16,9 @@ pytestmark = [pytest.mark.core, pytest.mark.server]
 CONCURRENCY = [("k", 1)]
 CLAIM = call("claim", token=1, queues=["default"])
 SIGNAL = call("job_signal", job=1, name="a", value=7)
+TERMINATE = call("cancel", jobs=[1], terminate=True)
+END_TERMINATED = call("release", token=1, how="terminated", jobs=[1])
+RERUN = call("dispatch", name=2, dedup={"id": "a", "rerun": True})
 
 
 def wait_for(claims):
@@ -45,8 +48,7 @@ def test_job_lifecycle(step):
 def test_rerun_after_cancel_in_a_transaction(step):
     step(call("dispatch", name=1, dedup={"id": "a"}))
     step(CLAIM)
-    rerun = call("dispatch", name=2, dedup={"id": "a", "rerun": True})
-    step(call("atomic", calls=[call("cancel", jobs=[1]), rerun]))
+    step(call("atomic", calls=[call("cancel", jobs=[1]), RERUN]))
     step(call("settle", outcomes=[((1, 1), "Cancelled", None)]))
     assert step(call("why", job=1)) == {"next"}
 
@@ -56,6 +58,59 @@ def test_force_release_after_cancel_in_a_transaction(step):
     step(CLAIM)
     calls = [call("cancel", jobs=[1]), call("force_release", jobs=[1])]
     assert step(call("atomic", calls=calls)) == [{"requested": {1}}, {"cancelled": {1}}]
+
+
+def test_terminated_job_keeps_its_key_until_released(step):
+    step(call("dispatch", name=1, concurrency=CONCURRENCY))
+    step(call("dispatch", name=2))
+    step(call("claim", token=1, queues=["default"], limit=2))
+    step(call("dispatch", name=3, concurrency=CONCURRENCY))
+    assert step(TERMINATE) == {"requested": {1}}
+    step(call("cancel", jobs=[1]))
+    assert step(call("why", job=1)) == {"running", "cancel_requested", "terminate"}
+    claim = call("claim", token=2, queues=["default"], limit=3)
+    assert step(claim) == set()
+    assert step(END_TERMINATED) == {1}
+    assert step(call("release", token=1, how="neighbour terminated")) == {2}
+    assert step(call("why", job=1)) == {"cancelled"}
+    assert step(claim) == {(2, 2), (3, 1)}
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [RERUN, END_TERMINATED],
+        [END_TERMINATED, call("retry", jobs=[1])],
+        [RERUN, call("sleep", seconds=3600)],
+    ],
+    ids=["rerun", "retry", "recovery"],
+)
+def test_later_run_is_not_terminated(step, calls):
+    for call_ in (
+        call("dispatch", name=1, dedup={"id": "a"}),
+        CLAIM,
+        TERMINATE,
+        *calls,
+    ):
+        step(call_)
+    assert step(call("claim", token=2, queues=["default"])) == {(1, 2)}
+    step(call("cancel", jobs=[1]))
+    assert step(call("why", job=1)) == {"running", "cancel_requested"}
+    step(call("job_cancel", job=1, terminate=True))
+    assert "terminate" in step(call("why", job=1))
+
+
+def test_termination_is_requested_at_commit():
+    comparison = Comparison()
+    step, why = comparison.step, call("why", job=1)
+    step(call("dispatch", name=1))
+    step(CLAIM)
+    step(call("atomic", calls=[TERMINATE], commit=False))
+    assert step(why) == {"running"}
+    # The model applies a request at once, so only the real queue shows the delay.
+    results = comparison.driver.apply(call("atomic", calls=[TERMINATE, why]))
+    assert results == [{"requested": {1}}, {"running"}]
+    assert "terminate" in comparison.driver.apply(why)
 
 
 def test_replace_within_a_batch(step):

@@ -36,6 +36,8 @@ DEFAULT_SCENARIOS = [
     "supersedes-pending-claim",
     "supersedes-running-release-atomic",
     "actions-running-cancel-retry_later-atomic",
+    "termination-running-retry_later-atomic",
+    "termination-end-rerun",
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
     "followers-last_predecessor-cancel",
