@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import time
+from datetime import UTC, datetime
 
 from django.db import Error, connections, transaction
 from django.db.models import F
@@ -15,6 +16,8 @@ from django_leasequeue import Retry, Snooze, clock, task
 
 # The number of steps in a `chaos_steps` job.
 STEPS = 3
+# A `runaway` job succeeds after this many seconds, which fails the chaos test.
+MAX_RUNAWAY_SECONDS = 120
 
 
 @task(name="noop")
@@ -138,6 +141,25 @@ def chaos_atomic(context, number: int, seconds: float) -> int:
         ChaosEffect.objects.create(job=job, claim=claim)
     _sleep_with_checks(context, seconds)
     return number
+
+
+@task(name="runaway", takes_context=True)
+def runaway(context, directory: str) -> None:
+    """Ignore cancellation, and keep appending the time to a file while the lease is held."""
+    job, claim = context.fence
+    deadline = clock.now() + MAX_RUNAWAY_SECONDS
+    with open(f"{directory}/runaway-{job}-{claim}", "ab", buffering=0) as file:
+        while clock.now() < deadline:
+            # Read the time first, because the process may be frozen after the check.
+            now = datetime.now(UTC)
+            if context.lease_lost:
+                # Such a run can't be terminated, and would occupy its thread for good.
+                context.check()
+            # On SQLite, an expired lease frees the job's slot, but counts as lost only
+            # once the job has been recovered.
+            if context._job.has_valid_lease:
+                file.write(f"{now.timestamp()}\n".encode())
+            time.sleep(0.05)
 
 
 def _step(context, step: int, claims: list[int], seconds: float) -> list[int]:

@@ -5,13 +5,17 @@ temporary, durable database server. Every second or two a random fault is inject
 child or a supervisor is killed, processes are frozen for longer than the lease,
 connections are closed or their traffic is dropped, the database server is killed and
 restarted, or rows are locked for longer than the lease. With --preload, the workers fork
-their children, and fork servers are killed too.
+their children, and fork servers are killed too. Meanwhile, runaway jobs that ignore
+cancellation are dispatched and terminated.
 
 Then the faults stop, and once all jobs have finished every row is checked: no job is
 lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
-often than its recorded recoveries explain. Prints a row of figures, and exits with
-status 1 if a check failed. --seed repeats the random choices, but the timing differs
-from run to run.
+often than its recorded recoveries explain. Each runaway job must be cancelled, and a
+supervisor must have ended at least one. Unless it has lost its lease, no run of these
+jobs may outlast its job or overlap another with the same concurrency key.
+
+Prints a row of figures, and exits with status 1 if a check failed. --seed repeats the
+random choices, but the timing differs from run to run.
 """
 
 import contextlib
@@ -40,6 +44,7 @@ def main():
 def _run(options, db_settings, server, directory):
     from benchmarks.chaos import verdict
     from benchmarks.chaos.faults import FaultInjector
+    from benchmarks.chaos.terminator import Terminator
 
     with contextlib.ExitStack() as stack:
         workers = stress.start_workers(
@@ -51,6 +56,7 @@ def _run(options, db_settings, server, directory):
             )
             for seed in (options.seed, options.seed + 1)
         ]
+        terminator = Terminator(directory, options.seed)
         killer = FaultInjector(workers, server, options.seed)
         problems = []
         try:
@@ -58,17 +64,24 @@ def _run(options, db_settings, server, directory):
         except AssertionError as error:
             problems.append(str(error))
         killer.close()
+        terminator.stop()
         unknown = sum(map(int, stress.stop_dispatchers(dispatchers)))
         seconds = 0 if problems else stress.wait_until_drained()
+        problems = problems or terminator.join()
         problems += stress.stop_workers(workers)
-        added = stress.read_added_ids(directory)
+        added = stress.read_added_ids(directory) + terminator.added
         problems += verdict.find_problems(added)
+        problems += verdict.find_runaway_problems(directory)
         if problems:
             stress.print_logs(workers)
+    runaways = {
+        "runaways": len(terminator.added),
+        "terminated": verdict.count_terminated_runs(),
+    }
     _print_results(
         options,
         killer,
-        verdict.collect_counts(),
+        verdict.collect_counts() | runaways,
         unknown,
         seconds,
         problems,
@@ -90,6 +103,7 @@ def _print_results(options, killer, figures, unknown, seconds, problems):
         len(problems),
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
+    print(f"Runaway jobs: {figures['runaways']}, terminated: {figures['terminated']}.")
     if options.preload:
         print(
             f"Children killed or frozen: {stress.format_counts(killer.child_counts)}."

@@ -1,10 +1,22 @@
 """Checks of the invariants that every job must satisfy after a chaos run."""
 
 from collections import Counter
+from itertools import combinations
+from typing import NamedTuple
 
 from benchmarks.models import ChaosEffect
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
+
+
+class Run(NamedTuple):
+    """A run of a runaway job, with the first and last time at which it held its lease."""
+
+    job: int
+    claim: int
+    start: float
+    end: float
 
 
 def find_problems(added):
@@ -22,6 +34,8 @@ def find_problems(added):
     claims = Counter(job_effects.values_list("job", "claim"))
     problems += [f"Claim {claim} ran twice." for claim, n in claims.items() if n > 1]
     for pk, job in jobs.items():
+        if job.task == "runaway":
+            continue  # See find_runaway_problems().
         # Each job must have exactly one recorded attempt, a successful one.
         recorded = (job.status, job.attempts, job.result)
         result = job.args[0] if job.task.startswith("chaos") else None
@@ -51,6 +65,48 @@ def _find_dedup_overlaps(jobs):
             problems.append(f"Jobs {previous.pk} and {job.pk} both held {dedup!r}.")
         by_id[dedup] = job
     return problems
+
+
+def find_runaway_problems(directory):
+    """Return a message for each violated invariant of the jobs that were to be terminated.
+
+    `directory` holds the files that their runs wrote.
+    """
+    jobs, runs = Job.objects.of_task("runaway").in_bulk(), _read_runs(directory)
+    problems = [] if count_terminated_runs() else ["No supervisor terminated a run."]
+    for pk, job in jobs.items():
+        if job.status != Status.CANCELLED:
+            problems.append(f"Runaway job {pk} ended as {job.status}: {job.events}")
+        elif any(r.job == pk and r.end > job.finished_at.timestamp() for r in runs):
+            problems.append(f"Runaway job {pk} ran after it had been cancelled.")
+        entries = events.parse_events(job.events)
+        if any(entry.get("terminate", job.claims) != job.claims for entry in entries):
+            problems.append(
+                f"Runaway job {pk} was claimed after the request to end it."
+            )
+    keys = {pk: job.concurrency_key for pk, job in jobs.items()}
+    for a, b in combinations(runs, 2):
+        key = keys.get(a.job)
+        if key and key == keys.get(b.job) and a.start < b.end and b.start < a.end:
+            problems.append(f"{a} and {b} both held {key!r}.")
+    return problems
+
+
+def _read_runs(directory):
+    return [
+        Run(*map(int, path.name.split("-")[1:]), float(times[0]), float(times[-1]))
+        for path in sorted(directory.glob("runaway-*"))
+        if (times := path.read_text().split("\n")[:-1])
+    ]
+
+
+def count_terminated_runs():
+    """Return the number of runs that a supervisor ended by replacing their process."""
+    return sum(
+        entry.get("why") == events.TERMINATED
+        for text in Job.objects.of_task("runaway").values_list("events", flat=True)
+        for entry in events.parse_events(text)
+    )
 
 
 def collect_counts():
