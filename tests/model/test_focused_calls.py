@@ -1,7 +1,7 @@
 """Make random calls that focus on one feature, and compare the queue with the model.
 
 The calls of test_machine.py rarely give a job the several runs and rounds that long work
-needs, or a share the backlog that shows whether turns are fair.
+and termination need, or a share the backlog that shows whether turns are fair.
 """
 
 import random
@@ -27,6 +27,10 @@ SHARE_WEIGHTS = {
     "dispatch": 8, "dispatch_many": 4, "give_turns": 14, "claim": 10, "settle": 8,
     "release": 2, "change": 5, "run_now": 1, "cancel": 2, "retry": 4, "resume_jobs": 4,
 }  # fmt: skip
+TERMINATION_WEIGHTS = {
+    "dispatch": 6, "claim": 16, "claim_job": 16, "cancel": 16, "job_cancel": 2, "atomic": 1,
+    "release": 12, "settle": 2, "retry": 24, "force_release": 1, "sleep": 1, "resume": 10,
+}  # fmt: skip
 
 
 @contextmanager
@@ -41,8 +45,12 @@ def shrinking_comparison():
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     ("features", "weights"),
-    [(["waits", "loops", "dedup"], LONG_WORK_WEIGHTS), (["shares"], SHARE_WEIGHTS)],
-    ids=["long_work", "shares"],
+    [
+        (["waits", "loops", "dedup"], LONG_WORK_WEIGHTS),
+        (["shares"], SHARE_WEIGHTS),
+        (["terminate", "dedup"], TERMINATION_WEIGHTS),
+    ],
+    ids=["long_work", "shares", "termination"],
 )
 def test_feature_with_two_others(features, weights, seed):
     rng = random.Random(seed)
