@@ -57,11 +57,18 @@ class Terminator:
                 self._terminate_if_started(job)
         elif not self._is_stopping:
             self._dispatch()
-        elif count_terminated_runs() or self._extra_batches == MAX_EXTRA_BATCHES:
-            self._is_done = True
-        else:
+        elif self._needs_extra_batch():
             self._dispatch()
             self._extra_batches += 1
+        else:
+            self._is_done = True
+
+    def _needs_extra_batch(self):
+        # If a job has outlasted its termination, the test has failed anyway.
+        survivors = Job.objects.of_task(runaway).exclude(status=Status.CANCELLED)
+        return self._extra_batches < MAX_EXTRA_BATCHES and not (
+            count_terminated_runs() or survivors.exists()
+        )
 
     def _dispatch(self):
         specs = [

@@ -76,7 +76,7 @@ def find_runaway_problems(directory):
     problems = [] if count_terminated_runs() else ["No supervisor terminated a run."]
     for pk, job in jobs.items():
         if job.status != Status.CANCELLED:
-            problems.append(f"Runaway job {pk} ended as {job.status}: {job.events}")
+            problems.append(f"Runaway job {pk} ended as {job.status}: {job.events!r}")
         elif any(r.job == pk and r.end > job.finished_at.timestamp() for r in runs):
             problems.append(f"Runaway job {pk} ran after it had been cancelled.")
         entries = events.parse_events(job.events)
