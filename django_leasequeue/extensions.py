@@ -12,6 +12,7 @@ from django_leasequeue.conf import clear_settings_caches, conf, get_global_setti
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
 from django_leasequeue.db import routing
 from django_leasequeue.hooks import BeforeOutcome
+from django_leasequeue.jobs.actions.selection import allow_lock_waits
 from django_leasequeue.jobs.dispatch import dispatch, immediate
 from django_leasequeue.logs import current_job
 from django_leasequeue.managers import Dispatch
@@ -45,6 +46,7 @@ __all__ = [
     "add_runjobs_wrapper",
     "add_schedule_poller",
     "add_setting",
+    "allow_lock_waits",
     "check_queue_name",
     "dispatch_prepared",
     "expect_failure",

@@ -37,8 +37,7 @@ from django_leasequeue.contrib.celery.messages import (
     get_task_id,
 )
 from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
-from django_leasequeue.extensions import get_setting, will_commit
-from django_leasequeue.jobs.actions.selection import allow_lock_waits
+from django_leasequeue.extensions import allow_lock_waits, get_setting, will_commit
 from django_leasequeue.models import Job
 from django_leasequeue.worker.context import JobContext
 

@@ -215,7 +215,7 @@ class JobSelection:
 
 @contextmanager
 def allow_lock_waits(may_wait: bool) -> Iterator[None]:
-    """Set whether the actions in the block try locked jobs again."""
+    """Set whether actions such as cancel() try locked jobs again inside this block."""
     token = _may_wait.set(may_wait)
     try:
         yield
