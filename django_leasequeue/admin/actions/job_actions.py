@@ -285,7 +285,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         `data` is the POST data, if any. `job` is given when the action applies to a
         single job.
         """
-        # Terminating a job takes other jobs from their worker.
+        # Terminating a job may release the other jobs of its process, so it needs the
+        # permission to release jobs too.
         if job_action is CANCEL_ACTION and self.has_release_permission(request):
             return JobCancelForm(data)
         if job_action.form is None:

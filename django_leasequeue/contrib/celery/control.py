@@ -194,7 +194,8 @@ def _get_message(job: Job) -> TaskMessage:
         return TaskMessage.from_job(get_app(), job.task, task_id, fields)
 
 
-# A revoke that may wait does so below, and any other is repeated after the commit.
+# cancel() need not poll for locked jobs. With `may_wait`, this function waits for their
+# locks itself, and otherwise the revoke is repeated after the commit.
 @allow_lock_waits(False)
 def _cancel(
     jobs: Iterator[Job], statuses: tuple[str, ...], *, may_wait: bool

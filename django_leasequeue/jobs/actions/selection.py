@@ -52,6 +52,7 @@ _CHANGE_DETECTION_COLUMNS = (
 MAX_LOCK_WAIT_SECONDS = 3.0
 # Maximum number of busy jobs that iter_batches() adds to the last batch.
 _MAX_CARRIED_JOBS = 10_000
+# Whether actions try locked jobs again. See allow_lock_waits().
 _may_wait = ContextVar("may_wait", default=True)
 
 ModelT = TypeVar("ModelT", bound=Model)

@@ -571,7 +571,8 @@ class Supervisor:
             slot.children_awaiting_job_release -= 1
         else:
             slot.on_jobs_released(self.stop.is_requested)
-        # No child may follow a terminated suspect's, but jobs may have waited for it.
+        # A terminated job may have blocked others. If it ran in the child for isolated
+        # jobs, no new child starts that would find them.
         if child.was_replaced or child.terminated_jobs:
             self._require_new_claims()
 
