@@ -191,7 +191,7 @@ def test_job_that_finishes_first_succeeds(worker, announcement, neighbour):
     [["--stop-after=1"], ["--threads=1", "--async-tasks=1", "--max-jobs=1"]],
     ids=["stop-after", "one-job-per-process"],
 )
-def test_next_child_starts_only_after_the_exit(worker, announcement, arguments):
+def test_drain_continues_in_a_new_child(worker, announcement, arguments):
     job = runaway_tasks.sleep.dispatch(announcement.path).job
     process = worker("--drain", *arguments)
     announcement.wait()

@@ -251,9 +251,9 @@ class TestTerminateJobs:
     TOKEN = uuid.uuid4()
     JOB, OTHER = (TOKEN, 1), (TOKEN, 2)
 
-    def start(self, held, started):
+    def start(self, held, started, **overrides):
         """Return a supervisor that is never run, its slot, and a mock of the slot's child."""
-        worker = Supervisor(options(), DrainProgress())
+        worker = Supervisor(options(**overrides), DrainProgress())
         worker._wakeup_pipe.close()
         child = Mock(
             slot_number=1,
@@ -291,6 +291,17 @@ class TestTerminateJobs:
             if reason == "answers":
                 worker._handle_child_message(slot, child, {"do": "terminating"})
         assert slot.retiring_children == [child] and not child.kill.called
+
+    @pytest.mark.parametrize(
+        "overrides",
+        [{"stop_after": 1}, {"threads": 1, "async_tasks": 1}],
+        ids=["stop-after", "one-job-per-process"],
+    )
+    def test_next_child_waits_for_the_exit(self, overrides):
+        worker, slot, child = self.start({self.JOB}, {self.JOB}, **overrides)
+        worker._terminate_jobs(child, {self.JOB})
+        assert child.send.call_args_list[0].args[0]["do"] == "stop"
+        assert slot.child is child
 
     def test_drain_polls_again_after_a_suspect_is_terminated(self):
         worker, _, child = self.start({self.JOB}, set())
