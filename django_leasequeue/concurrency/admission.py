@@ -123,7 +123,8 @@ class LimitEnforcer:
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
         self._statements = db.LimitStatements(rows)
         self._rival_finder = rival_finder
-        # Suspects that held a slot. They may have been recovered since the claim's poll.
+        # Recovered jobs that held a slot. The claim may have polled or read their lane
+        # while they were still running.
         self._recovered_job_ids: set[int] = set()
         # The state of each concurrency key whose database row this transaction has locked.
         self._locked_slots_by_key: dict[str, _ConcurrencyKeyState] = {}
@@ -231,7 +232,7 @@ class LimitEnforcer:
     def _load_rivals(
         self, jobs: list[db.ClaimedJobRow], single_key_jobs: list[db.ClaimedJobRow]
     ) -> None:
-        """Read the rivals of `jobs`. Without suspects and waiting lines, this takes no query."""
+        """Read the rivals of `jobs`. Only recovered jobs and waiting lines make this query."""
         states, ids = self._locked_slots_by_key, set(self._recovered_job_ids)
         # The waiting lines themselves keep the other jobs in order.
         limits = {job.concurrency_key: job.concurrency_limit for job in single_key_jobs}
@@ -434,7 +435,9 @@ class LimitEnforcer:
         sort_keys = {
             job.id: claim_sort_key(job.priority, job.run_at, job.id) for job in jobs
         }
-        self._recovered_job_ids.update(job.id for job in jobs if job.is_ready_suspect)
+        self._recovered_job_ids.update(
+            job.id for job in jobs if job.is_recovered_and_ready
+        )
         for row in locked:
             running = [holder for holder in holders[row.key] if holder in live]
             self._locked_slots_by_key[row.key] = _ConcurrencyKeyState(

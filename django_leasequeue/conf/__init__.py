@@ -63,6 +63,10 @@ class Conf:
         """Return how often a job is recovered after crashing a process in which it ran alone."""
         return get_queue_setting("MAX_RECOVERIES", queue)
 
+    def isolate_after(self, queue: str) -> int:
+        """Return the number of recoveries in a row after which a job must run alone."""
+        return get_queue_setting("ISOLATE_AFTER", queue)
+
     def max_attempts(self, queue: str) -> int:
         """Return the maximum number of attempts per job, including the first."""
         return get_queue_setting("MAX_ATTEMPTS", queue)

@@ -324,6 +324,9 @@ SETTINGS: dict[str, Setting] = {
     # worker died while running no other job. One crash may be bad luck and two are
     # suspicious, so the limit is three, as in Sidekiq's super_fetch.
     "MAX_RECOVERIES": IntegerSetting(3, minimum=0),
+    # The number of recoveries in a row after which a job must run alone. By default, a
+    # job that crashes its process interrupts other jobs only once.
+    "ISOLATE_AFTER": IntegerSetting(1, minimum=1),
     # The total number of attempts. There are no retries by default, because a failed
     # task may have done half of its work, and only its author knows whether it is safe
     # to repeat.
@@ -426,6 +429,7 @@ PER_QUEUE_KEYS = frozenset(
         "LEASE",
         "SAFETY_BUFFER",
         "MAX_RECOVERIES",
+        "ISOLATE_AFTER",
         "MAX_ATTEMPTS",
         "TIMEOUT",
         "BACKOFF",

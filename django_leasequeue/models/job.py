@@ -143,8 +143,8 @@ class Job(models.Model):
     # the job the likely cause. The MAX_RECOVERIES setting limits this number.
     lost_alone = models.PositiveIntegerField(_("lost alone"), default=0)
     # 1 if the job may have crashed a worker, and must therefore run in a process of its
-    # own. This repeats `recoveries` > 0 as a separate column, because the index that
-    # workers use to find jobs needs an equality test.
+    # own. It is set when `recoveries` reaches the ISOLATE_AFTER setting. The index that
+    # workers use to find jobs needs this equality test.
     suspect = models.SmallIntegerField(_("suspect"), default=0)
     # The latest errors (at most MAX_ERRORS), oldest first. They are kept across rounds.
     errors = JSONTextField(_("errors"), default=list)

@@ -11,9 +11,9 @@ from django_leasequeue import clock
 from django_leasequeue.conf.settings import WORKER_SETTING_MAXIMUMS
 from django_leasequeue.queues.queue_selection import QueueSelection
 
-# A "suspect" job is one that was running when a worker died. It may have caused the
-# crash, so it must next run alone in its process. A process handles such jobs in one of
-# three ways:
+# A "suspect" job is one that was running when a worker died, ISOLATE_AFTER times in a
+# row. It may have caused the crash, so it must next run alone in its process. A process
+# handles such jobs in one of three ways:
 #
 # - "leave": leave them to another process.
 # - "only": run only suspect jobs.

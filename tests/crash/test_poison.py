@@ -1,5 +1,6 @@
 """Poison jobs, which kill their worker process: only they fail, and there is no crash loop."""
 
+import os
 import re
 import signal
 
@@ -11,7 +12,12 @@ from tests import tasks
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import expire_leases, status_counts, with_worker_tasks
+from tests.support.workers import (
+    SETTINGS,
+    expire_leases,
+    status_counts,
+    with_worker_tasks,
+)
 
 pytestmark = pytest.mark.server
 
@@ -53,6 +59,54 @@ def test_only_the_job_that_kills_its_process_fails(worker, announcement):
     assert not Job.objects.filter(args__contains="1,").exclude(recoveries=0).exists()
     # No job needs a process of its own any more, so the extra process exits.
     eventually(lambda: len(process.children()) == 1)
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0
+
+
+@pytest.fixture
+def tolerant_worker(worker_process):
+    settings = {**SETTINGS, "ISOLATE_AFTER": 2, "MAX_RECOVERIES": 1}
+    return lambda *arguments: worker_process(*arguments, settings=settings)
+
+
+def test_jobs_of_lost_worker_run_side_by_side(tolerant_worker, announcement):
+    for number in range(4):
+        tasks.announce_then_wait.dispatch(announcement.path, number)
+    process = tolerant_worker("--threads=4")
+    for _ in range(4):
+        announcement.wait()
+    process.kill()
+    assert expire_leases(Job.objects.all())
+    process = tolerant_worker("--threads=4", "--drain")
+    # No job can end until all have started.
+    for _ in range(4):
+        announcement.wait()
+    announcement.release(4)
+    assert process.wait() == 0
+    values = Job.objects.values_list("status", "recoveries", "suspect")
+    assert set(values) == {(Status.SUCCEEDED, 1, 0)}
+
+
+def test_poison_job_is_isolated_after_second_crash_and_fails(
+    tolerant_worker, announcement
+):
+    innocent, poison = (
+        tasks.announce_then_wait.dispatch(announcement.path).job for _ in range(2)
+    )
+    process = tolerant_worker("--threads=2")
+    for _ in range(2):
+        [pid] = {announcement.wait(), announcement.wait()}
+        os.kill(int(pid), signal.SIGKILL)
+    announcement.wait()
+    assert row(poison)["status"] == Status.PENDING
+    announcement.release()
+    for _ in range(2):
+        os.kill(int(announcement.wait()), signal.SIGKILL)
+    eventually(lambda: row(poison)["status"] == Status.FAILED)
+    assert row(poison)["errors"][-1]["exception_class"].endswith("WorkersLost")
+    values = Job.objects.values_list("status", "recoveries", "lost_alone")
+    assert values.get(pk=poison.pk) == (Status.FAILED, 4, 2)
+    assert values.get(pk=innocent.pk) == (Status.SUCCEEDED, 2, 0)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 

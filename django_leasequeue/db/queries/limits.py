@@ -80,7 +80,7 @@ class SlotJobRow(NamedTuple):
     has_expired_lease: bool
     priority: int
     run_at: RawTimestamp
-    is_ready_suspect: bool
+    is_recovered_and_ready: bool
 
 
 class AwaitedKeyRow(NamedTuple):
@@ -192,7 +192,7 @@ class LimitStatements:
         run_at = "DATE_PART('epoch', run_at)" if self._is_postgresql else "run_at"
         sql = f"""
             SELECT id, claims, status = 'running', processing_until <= {self._statements.now_sql},
-                priority, {run_at}, status = 'pending' AND suspect = 1
+                priority, {run_at}, status = 'pending' AND recoveries > 0
                     AND blocked IN ({to_sql_list(NOT_BLOCKED_STATES)})
             FROM {self._statements.table} {self._force_primary_key}
             WHERE id {self._in_sql("ids", "bigint")}

@@ -14,8 +14,8 @@ MySQL and MariaDB always lock the rows first.
 
 Step 3 locks rows as it reads them, and skips rows that are already locked (SKIP LOCKED;
 SQLite has one write lock instead). Otherwise all workers would compete for the same
-rows. Jobs whose worker was lost are claimed separately, because each must run in a
-process of its own: see docs/reference/workers.md.
+rows. Jobs that are suspected of a crash are claimed separately, because each must run in
+a process of its own: see docs/reference/workers.md.
 
 A due job is skipped if:
 
@@ -102,8 +102,8 @@ class ClaimRequest:
     limit: int
     token: UUID
     worker: str
-    # A job whose worker died while running it must next run in a process of its own. If
-    # True, claim only such jobs. If False, claim only ordinary jobs.
+    # If True, claim only suspects, which must run in a process of their own. If False,
+    # claim only ordinary jobs.
     solo: bool = False
     # Whether to first recover jobs whose lease has ended, and cancel expired jobs.
     should_process_overdue_jobs: bool = False

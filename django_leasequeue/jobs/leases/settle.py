@@ -449,6 +449,8 @@ def _get_update_grouping_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
             # This job needs its own UPDATE. It gets a "result not stored" event that
             # includes the job's `round`, which can differ between jobs.
             return job
+        case Released(lost=True):
+            return outcome, job.queue  # Each queue has its own ISOLATE_AFTER.
         case _:
             return outcome
 

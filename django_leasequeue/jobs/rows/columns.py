@@ -21,7 +21,7 @@ class JobColumns(TypedDict, total=False):
     attempts: int | Combinable
     recoveries: int | Combinable
     lost_alone: int | Combinable
-    suspect: int
+    suspect: int | Combinable
     redelivered: bool | None
     rerun: bool
     superseded_by: int | None

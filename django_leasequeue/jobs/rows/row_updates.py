@@ -182,10 +182,9 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
                 ),
             }
         case Released(lost=True):
-            lost: JobColumns = {"recoveries": F("recoveries") + 1, "suspect": 1}
             return {
                 **_build_release_event(job, LEASE_LOST),
-                **lost,
+                **_build_recovery_columns(job.queue),
                 "redelivered": True,
                 "status": Status.PENDING,
             }
@@ -199,6 +198,21 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
             return {**build_not_started_columns(), "status": Status.PENDING}
         case _:
             assert_never(outcome)
+
+
+def _build_recovery_columns(queue: str) -> JobColumns:
+    """Return the columns that count a recovery, and make the job a suspect after ISOLATE_AFTER.
+
+    A suspect stays one, even if the worker that marked it had a lower setting.
+    """
+    must_isolate = When(recoveries__gte=conf.isolate_after(queue) - 1, then=1)
+    # `suspect` must come first, so that MySQL reads `recoveries` before it is raised.
+    return {
+        "suspect": Case(
+            must_isolate, default=F("suspect"), output_field=SmallIntegerField()
+        ),
+        "recoveries": F("recoveries") + 1,
+    }
 
 
 def _build_error_columns(
@@ -361,9 +375,8 @@ def build_release_columns(
         if death is not None or why is not None:
             changes["redelivered"] = True
         if death is not None:
-            changes["recoveries"] = F("recoveries") + 1
+            changes |= _build_recovery_columns(row.queue)
             changes["lost_alone"] = F("lost_alone") + int(solo)
-            changes["suspect"] = 1
     if death is not None:
         entry = build_worker_lost_entry(
             death,

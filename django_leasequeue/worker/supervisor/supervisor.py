@@ -563,8 +563,8 @@ class Supervisor:
     def _on_jobs_released(self, child: ChildProcess, ids: set[int]) -> None:
         """Let the next child start, now that an exited child's jobs are back in the queue."""
         if (child.crash_reason or child.stall_report) and ids:
-            # One of the released jobs may have caused the crash. Such jobs are retried
-            # in a process of their own, so start that process now.
+            # The released jobs may now be suspects, which are retried in a process of
+            # their own, so start that process now.
             self._request_child_for_isolated_jobs()
         slot = self._child_pool.get_slot(child)
         if child.was_replaced:

@@ -132,6 +132,30 @@ def test_slot_is_kept_for_suspect_recovered_after_the_poll(dispatch):
         assert claim_once().jobs == []
 
 
+@pytest.mark.parametrize("later_options", KINDS)
+@pytest.mark.parametrize("options", KINDS)
+def test_slot_is_kept_for_recovered_job_that_is_not_isolated(
+    settings, dispatch, options, later_options
+):
+    """The job is recovered after a claim has locked a later job with its key."""
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "ISOLATE_AFTER": 2}
+    recovered = dispatch(**options)
+    [running] = claim()
+    later = dispatch(**later_options)
+    lock_due_jobs = db.lock_due_jobs
+
+    def lock_and_recover(*args):
+        locked = lock_due_jobs(*args)
+        crash(running)
+        return locked
+
+    with mock.patch.object(db, "lock_due_jobs", lock_and_recover):
+        claimed = claim()
+    assert ids(claimed) == [recovered]
+    settle_with_retry(*claimed)
+    assert ids(claim()) == [later]
+
+
 def test_suspect_keeps_one_slot_and_none_from_higher_priority(dispatch):
     key = Concurrency("a", 3)
     dispatch(concurrency=key)

@@ -54,6 +54,16 @@ def test_release_ends_the_wait(page):
     assert Job.objects.get().status == "succeeded"
 
 
+def test_only_second_recovery_makes_job_run_alone(page):
+    page.run("Run recovered jobs side by side")
+    job = abandon_job(page)
+    for claimed in ([job.pk], []):
+        expire_leases(Job.objects.all())
+        result = Job.objects.claim(QueueSelection.parse(), 1, uuid4(), "app-2")
+        assert [job.id for job in result.jobs] == claimed
+    assert "runs_alone" in [cause.kind for cause in Job.objects.get().why()]
+
+
 def test_table_shows_the_default_and_the_shorter_lease(page):
     page.settings.LEASEQUEUE = {}
     jobs = [abandon_job(page)]

@@ -268,6 +268,7 @@ def test_e010_middleware_is_dotted_paths(settings, path):
         ("LEASE", lambda: conf.lease("mail")),
         ("SAFETY_BUFFER", lambda: conf.safety_buffer("mail")),
         ("MAX_RECOVERIES", lambda: conf.max_recoveries("mail")),
+        ("ISOLATE_AFTER", lambda: conf.isolate_after("mail")),
         ("MAX_ATTEMPTS", lambda: conf.max_attempts("mail")),
         ("BACKOFF", lambda: conf.backoff("mail")),
         ("RETENTION", lambda: conf.retention("mail")),

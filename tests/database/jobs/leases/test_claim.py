@@ -11,6 +11,7 @@ from django.db import DatabaseError, connection
 from django_leasequeue import clock
 from django_leasequeue.db import MAX_WORKER_IDS_LENGTH, DatabaseNow, database_now
 from django_leasequeue.jobs.leases import claim as claim_module
+from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
@@ -426,6 +427,43 @@ def test_expired_lease_counts_against_job_that_ran_solo(before, after):
     job.refresh_from_db()
     assert (job.status, job.suspect) == (Status.PENDING, 1)
     assert (job.recoveries, job.lost_alone) == after
+
+
+def lose_lease(claimed):
+    Job.objects.update(processing_until=DatabaseNow(-1))
+    process_overdue_jobs(Job.objects.all(), QueueSelection())
+
+
+WAYS_TO_RECOVER = {
+    "expired lease": lose_lease,
+    "crash": lambda claimed: Job.objects.release(claimed[0].token, death="killed"),
+    "assumed loss": lambda claimed: Job.objects.settle(
+        [(job, Released(lost=True)) for job in claimed]
+    ),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_RECOVER)
+def test_isolate_after_applies_to_each_job_and_queue(settings, way):
+    """A suspect stays one, although the worker that recovers it has a higher setting."""
+    settings.LEASEQUEUE = {
+        **settings.LEASEQUEUE,
+        "ISOLATE_AFTER": 2,
+        "QUEUES": {"strict": {"ISOLATE_AFTER": 1}, "lax": {"ISOLATE_AFTER": 3}},
+    }
+    expected = {
+        JobFactory().pk: (1, 0),
+        JobFactory(recoveries=1).pk: (2, 1),
+        JobFactory(queue="strict").pk: (1, 1),
+        JobFactory(queue="lax", recoveries=1).pk: (2, 0),
+        (suspect := JobFactory(queue="lax", recoveries=1).pk): (2, 1),
+    }
+    claimed = claim_all().jobs
+    Job.objects.filter(pk=suspect).update(suspect=1)
+    WAYS_TO_RECOVER[way](claimed)
+    jobs = Job.objects.filter(status=Status.PENDING)
+    assert {job.pk: (job.recoveries, job.suspect) for job in jobs} == expected
+    assert set(ids(claim_all().jobs)) == {pk for pk in expected if not expected[pk][1]}
 
 
 def test_release_keeps_job_suspect():
