@@ -69,15 +69,15 @@ SETTINGS = {
         for status, (age, count) in reference.RETENTION.items()
     },
     "QUEUES": {
-        queue: {"CONCURRENCY": limit}
-        for queue, limit in reference.QUEUE_CONCURRENCY.items()
-    }
-    | {
-        queue: {"RATE": {"limit": limit, "per": per}}
-        for queue, (limit, per) in reference.QUEUE_RATE.items()
+        queue: {"ISOLATE_AFTER": recoveries}
+        for queue, recoveries in reference.QUEUE_ISOLATE_AFTER.items()
     },
     "TASK_MODULES": [__name__],
 }
+for queue, limit in reference.QUEUE_CONCURRENCY.items():
+    SETTINGS["QUEUES"][queue]["CONCURRENCY"] = limit
+for queue, (limit, per) in reference.QUEUE_RATE.items():
+    SETTINGS["QUEUES"][queue]["RATE"] = {"limit": limit, "per": per}
 # Matches the SQL for the current time on each supported database.
 _NOW_SQL_RE = re.compile(r"STATEMENT_TIMESTAMP\(\)|UTC_TIMESTAMP\(6\)|'now'")
 _DATETIME_LITERALS = {

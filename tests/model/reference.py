@@ -32,9 +32,11 @@ LEASE, SAFETY_BUFFER, MAX_ERRORS = 1830, 600, 10
 # Maps a status to (maximum age in seconds, maximum number of jobs kept). The task
 # "fleeting" overrides this with a retention of 0.
 RETENTION = {"succeeded": (630, None), "failed": (7230, 1), "cancelled": (3630, None)}
-# The per-queue settings CONCURRENCY and RATE. A rate is (limit, period in seconds).
+# The per-queue settings CONCURRENCY, RATE and ISOLATE_AFTER. A rate is (limit, period in
+# seconds).
 QUEUE_CONCURRENCY = {"capped": 2}
 QUEUE_RATE = {"metered": (2, 930)}
+QUEUE_ISOLATE_AFTER = {"other": 2, "capped": 2, "metered": 3}
 # The task "derived" builds its dedup id and its concurrency key from its argument,
 # using these templates.
 DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
@@ -166,7 +168,7 @@ class Job:
     next_run_at: int | None = None
     superseded_by: int | None = None
 
-    # Crash tracking. A job whose worker was lost becomes a suspect, which means that it
+    # Crash tracking. After ISOLATE_AFTER recoveries a job is a suspect, which means that it
     # runs in a process of its own. `lost_alone` counts the crashes in such a process.
     recoveries: int = 0
     lost_alone: int = 0
@@ -888,7 +890,7 @@ class Model:
 
         def may_keep_turn(other):
             causes = self._blocking_causes(other)
-            if other.suspect and causes <= {"blocked", "rate_limited"}:
+            if other.recoveries and causes <= {"blocked", "rate_limited"}:
                 return True
             if not other.has_rate_or_multiple_limits:
                 return False
@@ -1155,7 +1157,7 @@ class Model:
         if outcome == "Released" and value == "unstarted":
             job.has_started = not job.is_first_run
         if outcome == "Released" and value == "lost":
-            job.recoveries, job.suspect = job.recoveries + 1, True
+            _count_recovery(job)
         status = {
             "Succeeded": "succeeded",
             "Failed": "failed",
@@ -1205,9 +1207,9 @@ class Model:
         return {job.name for job in jobs}
 
     def _recover_from_lost_worker(self, job, alone):
-        """Record that the job's worker was lost, mark the job as a suspect and end its run."""
+        """Record that the job's worker was lost, and end its run."""
         job.errors += 1
-        job.recoveries, job.suspect = job.recoveries + 1, True
+        _count_recovery(job)
         job.lost_alone += alone
         job.redelivered = True
         self._end_run(job, "pending")
@@ -1487,6 +1489,11 @@ class Model:
         job.awaits_retry = False
         job.withdraw_rerun()
         _reset_crash_tracking(job)
+
+
+def _count_recovery(job):
+    job.recoveries += 1
+    job.suspect |= job.recoveries >= QUEUE_ISOLATE_AFTER.get(job.queue, 1)
 
 
 def _reset_crash_tracking(job):

@@ -558,11 +558,26 @@ def _transactions():
     yield "deadlock", Scenario([], atomic(dispatch(8, **a), dispatch(9, **b)), opposite)
 
 
+def _recovery():
+    """A job is recovered, but not isolated, while a later one with its key is claimed."""
+    claim_other = call("claim", token=9, queues=["other"])
+    recoveries = {
+        "died": call("release", token=1, how="died"),
+        "lost": settle(1, "Released", "lost"),
+    }
+    keys = {"one_key": [("k", 1)], "two_keys": [("k", 1), ("l", 1)]}
+    for (kind, limits), (how, recovery) in product(keys.items(), recoveries.items()):
+        first, later = (dispatch(n, queue="other", concurrency=limits) for n in (1, 2))
+        setup = [first, call("claim", token=1, queues=["other"]), later]
+        yield f"{kind}-{how}", Scenario(setup, recovery, claim_other)
+
+
 def _all_scenarios():
     """Yield (name, scenario). Each name starts with the name of the function that built it."""
     families = [_dedup, _keys, _supersedes, _actions, _chains, _followers, _resume]
     families += [
         _termination,
+        _recovery,
         _debounce,
         _expiry,
         _limits,

@@ -391,3 +391,14 @@ def test_suspect_keeps_its_slot(step):
     step(call("release", token=1, how="died"))
     assert step(call("claim", token=2, queues=["default"])) == set()
     assert step(call("claim", token=3, queues=["default"], alone=True)) == {(1, 2)}
+
+
+def test_job_is_isolated_after_its_queues_number_of_recoveries(step):
+    step(call("dispatch", name=1, queue="other"))
+    for token in (1, 2):
+        assert step(call("claim", token=token, queues=["other"])) == {(1, token)}
+        step(call("release", token=token, how="died"))
+    assert step(call("claim", token=3, queues=["other"])) == set()
+    # The job stays a suspect, although its new queue would allow another recovery.
+    step(call("change", jobs=[1], queue="metered"))
+    assert step(call("claim", token=4, queues=["metered"], alone=True)) == {(1, 3)}

@@ -1,7 +1,7 @@
 """Make random calls that focus on one feature, and compare the queue with the model.
 
-The calls of test_machine.py rarely give a job the several runs and rounds that long work
-and termination need, or a share the backlog that shows whether turns are fair.
+The calls of test_machine.py rarely give a job the several runs and rounds that long work,
+termination and isolation need, or a share the backlog that shows whether turns are fair.
 """
 
 import random
@@ -31,6 +31,10 @@ TERMINATION_WEIGHTS = {
     "dispatch": 6, "claim": 16, "claim_job": 16, "cancel": 16, "job_cancel": 2, "atomic": 1,
     "release": 12, "settle": 2, "retry": 24, "force_release": 1, "sleep": 1, "resume": 10,
 }  # fmt: skip
+RECOVERY_WEIGHTS = {
+    "dispatch": 6, "claim": 20, "claim_job": 6, "release": 20, "settle": 3, "change": 4,
+    "sleep": 2, "retry": 6, "record_step": 1, "resume": 10,
+}  # fmt: skip
 
 
 @contextmanager
@@ -49,8 +53,9 @@ def shrinking_comparison():
         (["waits", "loops", "dedup"], LONG_WORK_WEIGHTS),
         (["shares"], SHARE_WEIGHTS),
         (["terminate", "dedup"], TERMINATION_WEIGHTS),
+        (["queues", "concurrency"], RECOVERY_WEIGHTS),
     ],
-    ids=["long_work", "shares", "termination"],
+    ids=["long_work", "shares", "termination", "recovery"],
 )
 def test_feature_with_two_others(features, weights, seed):
     rng = random.Random(seed)
