@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import json
 import os
+import signal
 import time
 from datetime import UTC, datetime
 
@@ -141,6 +142,12 @@ def chaos_atomic(context, number: int, seconds: float) -> int:
         ChaosEffect.objects.create(job=job, claim=claim)
     _sleep_with_checks(context, seconds)
     return number
+
+
+@task(name="poison", queue="tolerant", max_recoveries=1)
+def poison() -> None:
+    """Kill the process, with any other jobs that it runs."""
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 @task(name="runaway", takes_context=True)

@@ -6,13 +6,15 @@ child or a supervisor is killed, processes are frozen for longer than the lease,
 connections are closed or their traffic is dropped, the database server is killed and
 restarted, or rows are locked for longer than the lease. With --preload, the workers fork
 their children, and fork servers are killed too. Meanwhile, runaway jobs that ignore
-cancellation are dispatched and terminated.
+cancellation are dispatched and terminated, and a poison job kills its process. One of the
+two queues has an ISOLATE_AFTER of 2.
 
 Then the faults stop, and once all jobs have finished every row is checked: no job is
 lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
 often than its recorded recoveries explain. Each runaway job must be cancelled, and a
 supervisor must have ended at least one. Unless it has lost its lease, no run of these
-jobs may outlast its job or overlap another with the same concurrency key.
+jobs may outlast its job or overlap another with the same concurrency key. The poison job
+must fail, and exactly the jobs that have reached their queue's ISOLATE_AFTER are suspects.
 
 Prints a row of figures, and exits with status 1 if a check failed. --seed repeats the
 random choices, but the timing differs from run to run.
@@ -45,7 +47,9 @@ def _run(options, db_settings, server, directory):
     from benchmarks.chaos import verdict
     from benchmarks.chaos.faults import FaultInjector
     from benchmarks.chaos.terminator import Terminator
+    from benchmarks.tasks import poison
 
+    poison.using(delay=options.seconds / 3).dispatch()
     with contextlib.ExitStack() as stack:
         workers = stress.start_workers(
             stack, [db_settings] * 3, directory, preload=options.preload
@@ -71,6 +75,7 @@ def _run(options, db_settings, server, directory):
         problems += stress.stop_workers(workers)
         added = stress.read_added_ids(directory) + terminator.added
         problems += verdict.find_problems(added)
+        problems += verdict.find_isolation_problems()
         problems += verdict.find_runaway_problems(directory)
         if problems:
             stress.print_logs(workers)
@@ -104,6 +109,9 @@ def _print_results(options, killer, figures, unknown, seconds, problems):
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
     print(f"Runaway jobs: {figures['runaways']}, terminated: {figures['terminated']}.")
+    print(
+        f"Recovered jobs: {figures['isolated']} isolated, {figures['not_isolated']} not."
+    )
     if options.preload:
         print(
             f"Children killed or frozen: {stress.format_counts(killer.child_counts)}."

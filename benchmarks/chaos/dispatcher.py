@@ -1,6 +1,6 @@
 """Dispatcher process of the chaos test: `python -m benchmarks.chaos.dispatcher FILE SEED`.
 
-Dispatches jobs until standard input is closed; half of them use one of a few dedup ids.
+Dispatches jobs to two queues until standard input is closed; half of them use a dedup id.
 The id of each job whose outcome is "added" is appended to FILE. A dispatch that loses
 its connection may or may not have stored its job, so it is only counted.
 """
@@ -13,14 +13,15 @@ import time
 
 import django
 
-# The number of distinct dedup ids, the maximum dispatch rate, and the maximum job duration.
-DEDUP_ID_COUNT, MAX_JOBS_PER_SECOND, MAX_JOB_SECONDS = 20, 15, 1.5
+# The number of dedup ids in each queue, the maximum dispatch rate, and the maximum job duration.
+DEDUP_IDS, MAX_JOBS_PER_SECOND, MAX_JOB_SECONDS = 10, 15, 1.5
 
 
 def main(path, seed):
     """Dispatch until stdin is closed, then print how many dispatches had an unknown outcome."""
     from django.db import Error, connection
 
+    from benchmarks.harness.killable import ISOLATE_AFTER
     from benchmarks.tasks import chaos
     from django_leasequeue.exceptions import DispatchConflict
     from django_leasequeue.models import Job
@@ -30,10 +31,11 @@ def main(path, seed):
     number = unknown = 0
     while not select.select([sys.stdin], [], [], 0)[0]:
         number += 1
-        dedup = f"id {rng.randrange(DEDUP_ID_COUNT)}" if rng.random() < 0.5 else None
+        queue = rng.choice(list(ISOLATE_AFTER))
+        dedup = f"{queue} {rng.randrange(DEDUP_IDS)}" if rng.random() < 0.5 else None
         args = [number, round(rng.random() ** 3 * MAX_JOB_SECONDS, 2)]
         try:
-            job, outcome = Job.objects.dispatch(chaos, args, dedup=dedup)
+            job, outcome = Job.objects.dispatch(chaos, args, queue=queue, dedup=dedup)
         except (Error, DispatchConflict):
             unknown += 1
             connection.close()

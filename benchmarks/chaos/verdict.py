@@ -4,6 +4,7 @@ from collections import Counter
 from itertools import combinations
 from typing import NamedTuple
 
+from benchmarks.harness.killable import ISOLATE_AFTER
 from benchmarks.models import ChaosEffect
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
@@ -34,8 +35,8 @@ def find_problems(added):
     claims = Counter(job_effects.values_list("job", "claim"))
     problems += [f"Claim {claim} ran twice." for claim, n in claims.items() if n > 1]
     for pk, job in jobs.items():
-        if job.task == "runaway":
-            continue  # See find_runaway_problems().
+        if job.task in ("runaway", "poison"):
+            continue  # See find_runaway_problems() and find_isolation_problems().
         # Each job must have exactly one recorded attempt, a successful one.
         recorded = (job.status, job.attempts, job.result)
         result = job.args[0] if job.task.startswith("chaos") else None
@@ -64,6 +65,20 @@ def _find_dedup_overlaps(jobs):
         ):
             problems.append(f"Jobs {previous.pk} and {job.pk} both held {dedup!r}.")
         by_id[dedup] = job
+    return problems
+
+
+def find_isolation_problems():
+    """Return a message if the poison job didn't fail, and for each job with the wrong isolation."""
+    problems = [
+        f"Job {job.pk} in {job.queue!r} has {job.recoveries} recoveries and suspect={job.suspect}."
+        for job in Job.objects.all()
+        if job.suspect != (job.recoveries >= ISOLATE_AFTER[job.queue])
+    ]
+    job = Job.objects.of_task("poison").get()
+    last_error = job.errors[-1]["exception_class"] if job.errors else ""
+    if job.status != Status.FAILED or not last_error.endswith(".WorkersLost"):
+        problems.append(f"The poison job ended as {job.status}: {job.errors[-1:]}.")
     return problems
 
 
@@ -110,11 +125,13 @@ def count_terminated_runs():
 
 
 def collect_counts():
-    """Return the numbers of jobs, effects and recoveries, and the most recoveries of one job."""
+    """Return the figures on jobs, effects and recoveries."""
     recoveries = list(Job.objects.values_list("recoveries", flat=True))
     return {
         "jobs": len(recoveries),
         "effects": ChaosEffect.objects.count(),
         "recoveries": sum(recoveries),
         "max_recoveries": max(recoveries, default=0),
+        "isolated": Job.objects.filter(suspect=1).count(),
+        "not_isolated": Job.objects.filter(suspect=0, recoveries__gt=0).count(),
     }

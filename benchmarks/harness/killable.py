@@ -16,6 +16,8 @@ from tests.support.databases.proxy import Proxy
 
 # The lease is short so that many leases expire within a one-minute run.
 LEASE, SAFETY_BUFFER = 6.0, 1.0
+# The ISOLATE_AFTER setting of each queue.
+ISOLATE_AFTER = {"default": 1, "tolerant": 2}
 SETTINGS = json.dumps(
     {
         "TASK_MODULES": ["benchmarks.tasks"],
@@ -23,6 +25,7 @@ SETTINGS = json.dumps(
         "SAFETY_BUFFER": SAFETY_BUFFER,
         # The faults are random, so a job that is hit repeatedly must not be failed for it.
         "MAX_RECOVERIES": 1000,
+        "QUEUES": {queue: {"ISOLATE_AFTER": n} for queue, n in ISOLATE_AFTER.items()},
     }
 )
 FORK_SERVER_LOG_LINE = re.compile(r"in the fork server, process (\d+)\.")
