@@ -32,7 +32,7 @@ TERMINATION_WEIGHTS = {
     "release": 12, "settle": 2, "retry": 24, "force_release": 1, "sleep": 1, "resume": 10,
 }  # fmt: skip
 RECOVERY_WEIGHTS = {
-    "dispatch": 6, "claim": 20, "claim_job": 6, "release": 20, "settle": 3, "change": 4,
+    "dispatch": 10, "claim": 20, "claim_job": 6, "release": 20, "settle": 3, "change": 4,
     "sleep": 2, "retry": 6, "record_step": 1, "resume": 10,
 }  # fmt: skip
 

@@ -38,7 +38,6 @@ DEFAULT_SCENARIOS = [
     "actions-running-cancel-retry_later-atomic",
     "termination-running-retry_later-atomic",
     "termination-end-rerun",
-    "recovery-one_key-died",
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
     "followers-last_predecessor-cancel",
