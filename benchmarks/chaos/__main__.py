@@ -25,6 +25,8 @@ import json
 import tempfile
 from pathlib import Path
 
+from django.db import connection
+
 from benchmarks.harness import database, stress
 from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
 
@@ -50,6 +52,7 @@ def _run(options, db_settings, server, directory):
     from benchmarks.tasks import poison
 
     poison.using(delay=options.seconds / 3).dispatch()
+    connection.close()  # The faults would break it.
     with contextlib.ExitStack() as stack:
         workers = stress.start_workers(
             stack, [db_settings] * 3, directory, preload=options.preload
