@@ -19,8 +19,8 @@ from django_leasequeue import clock
 # The timeout of a single wait for a function in another thread. The wait is repeated
 # until the function returns.
 _WAIT_TIMEOUT_SECONDS = 60.0
-# A wait for a Mutex is short, since the task's timeout can't interrupt it.
-_LOCK_POLL_SECONDS = 0.2
+# Other waits are short, since neither the task's timeout nor a shutdown can interrupt them.
+_POLL_SECONDS = 0.2
 
 
 # A generator that yields (future, timeout in seconds) for each wait, and returns a result.
@@ -68,13 +68,20 @@ async def run_generator_async(
             raise cancel
 
 
-def with_timeout(generator: WaitGenerator, seconds: float) -> WaitGenerator:
-    """Run a WaitGenerator for its effects. Raise TimeoutError if it takes more than `seconds`."""
+def with_timeout(
+    generator: WaitGenerator,
+    seconds: float,
+    can_wait_longer: Callable[[], bool] = lambda: False,
+) -> WaitGenerator:
+    """Run a WaitGenerator for its effects.
+
+    Raise TimeoutError once `seconds` have passed and `can_wait_longer()` is false.
+    """
     deadline = clock.now() + seconds
     for future, wait_seconds in generator:
-        if (remaining := deadline - clock.now()) <= 0:
+        if clock.now() >= deadline and not can_wait_longer():
             raise TimeoutError
-        yield future, min(wait_seconds, remaining)
+        yield future, min(wait_seconds, _POLL_SECONDS)
 
 
 async def call_in_thread(
@@ -167,7 +174,7 @@ class Mutex:
         released: Future[None] = Future()
         try:
             while (holder := self._holder.setdefault(None, released)) is not released:
-                yield holder, _LOCK_POLL_SECONDS
+                yield holder, _POLL_SECONDS
             return (yield from generator)
         finally:
             if self._holder.get(None) is released:

@@ -18,6 +18,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import iscoroutinefunction
@@ -64,8 +65,8 @@ if TYPE_CHECKING:
 # If an async step is cancelled after its function has returned, it keeps trying to
 # record the result for this long. This must be less than TIMEOUT_GRACE_SECONDS.
 _CANCELLED_STEP_GRACE_SECONDS = 2.0
-# Seconds to spend on storing errors and positions after the task has ended. This
-# must be less than TIMEOUT_GRACE_SECONDS.
+# Seconds to spend on storing errors and positions after the task has ended, even at a
+# shutdown or a timeout. This must be less than TIMEOUT_GRACE_SECONDS.
 _FINAL_SAVE_SECONDS = 2.0
 
 
@@ -368,7 +369,7 @@ class StepRunner:
         """Wait for the steps running in other threads, after the task has ended without success.
 
         No new step can start at this point. `deadline` is the `clock.now()` time at
-        which to give up, or None to wait indefinitely. Then store the positions of the loops.
+        which to give up, or None to wait indefinitely. Then store the loops and errors.
         """
         with StallDetectionPause():
             run_generator_blocking(self._running.wait_for_other_threads(deadline))
@@ -398,14 +399,23 @@ class StepRunner:
         yield from self.errors.save()
 
     def _try_to_save(self) -> WaitGenerator:
-        """Store the positions of the loops, without letting a failure change the outcome."""
+        """Store the loops and errors for the next run. A failure doesn't change the outcome."""
         try:
-            yield from with_timeout(self._save(), _FINAL_SAVE_SECONDS)
+            yield from with_timeout(self._save(), _FINAL_SAVE_SECONDS, self._has_time)
         except JobRunAborted:
             pass  # The lost lease is logged with the outcome.
         except Exception as error:
-            text = ": the last position of its loop was not stored (%s), so items may repeat."
+            text = (
+                ": the last state of its steps and loops was not stored (%s). The next run "
+                "may repeat items. It may also get the old errors of failed steps instead "
+                "of calling them again, and so use up an attempt."
+            )
             log_job_message(logger.warning, self.job, text, type(error).__name__)
+
+    def _has_time(self) -> bool:
+        """Return whether the run can wait without delaying a shutdown or reaching its timeout."""
+        remaining = (self.context.deadline or inf) - clock.now()
+        return remaining > _FINAL_SAVE_SECONDS and not self.context.stopping
 
 
 def _raise_if_error(outcome: BaseException | bool) -> bool:

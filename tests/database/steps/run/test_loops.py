@@ -123,7 +123,7 @@ def test_failure_to_store_the_last_position_keeps_the_error(monkeypatch, caplog)
 
     with pytest.raises(JobFailed, match="KeyError"):
         visit(range(2), body)
-    assert "position of its loop was not stored" in caplog.text
+    assert "steps and loops was not stored" in caplog.text
 
 
 def test_failure_to_store_the_position_does_not_skip_a_sleep(monkeypatch, caplog):
@@ -136,7 +136,7 @@ def test_failure_to_store_the_position_does_not_skip_a_sleep(monkeypatch, caplog
 
     visit(range(2), body)
     assert not Effect.objects.exists() and Job.objects.get().attempts == 0
-    assert "position of its loop was not stored" in caplog.text
+    assert "steps and loops was not stored" in caplog.text
 
 
 def test_counts_are_reported_whatever_the_order_of_the_stored_keys():
