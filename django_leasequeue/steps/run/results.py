@@ -25,6 +25,7 @@ from django_leasequeue.steps.run.generators import (
 )
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.worker.error_redaction import note_result
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
@@ -66,14 +67,16 @@ class StepResults:
             )
             missing = {"object": ["missing", type(value).__name__, {}]}
             result = SerializedResult(None, "<not stored>", missing)
-        yield from steps.queries.write(
-            record_step,
-            name,
-            result.text,
-            seconds,
-            self.is_first,
-            details | result.details,
-        )
+        columns = name, result.text, seconds, self.is_first, details | result.details
+        try:
+            yield from steps.queries.write(record_step, *columns)
+        except GeneratorExit:
+            text = (
+                ": its step %r has finished, but was interrupted while waiting for the "
+                "database to record it. A later run may call the step again."
+            )
+            log_job_message(logger.warning, steps.job, text, name)
+            raise
         self.is_first = False
         if failure is not None:
             raise failure

@@ -346,7 +346,7 @@ def test_astep_does_not_block_the_event_loop():
     assert asyncio.run(task()) == 1
 
 
-def test_astep_is_cancelled_like_any_await(monkeypatch):
+def test_astep_is_cancelled_like_any_await(monkeypatch, caplog):
     """The cancellation is briefly delayed, to record the finished step if possible."""
     monkeypatch.setattr(runner, "_CANCELLED_STEP_GRACE_SECONDS", 0.01)
     job_context = context(InMemoryStepStore([NEVER]))
@@ -360,6 +360,7 @@ def test_astep_is_cancelled_like_any_await(monkeypatch):
             await waiting
 
     asyncio.run(task())
+    assert "its step 'a' has finished, but was interrupted" in caplog.text
 
 
 def test_step_in_async_code_or_with_a_coroutine_raises():
