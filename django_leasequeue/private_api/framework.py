@@ -1,5 +1,6 @@
 """Access to the internals of signals, requests, routers, handlers, schema editors and asgiref."""
 
+import threading
 from collections.abc import MutableMapping
 from concurrent.futures import Executor
 from functools import partial
@@ -27,11 +28,26 @@ def get_routers() -> list[Any]:
 def get_loaded_user(request: Any) -> Any:
     """Return request.user if it is already loaded, or None if it would need a query."""
     user = getattr(request, "user", None)
-    if isinstance(user, LazyObject) and user.__dict__["_wrapped"] is empty:
+    if _is_unevaluated(user):
         # request.user is still lazy, but `await request.auser()` may have loaded and
         # cached the user.
         return getattr(request, "_acached_user", None)
     return user
+
+
+def _is_unevaluated(value: object) -> bool:
+    return isinstance(value, LazyObject) and value.__dict__["_wrapped"] is empty
+
+
+class _LazyConnection(SimpleLazyObject):  # type: ignore[type-arg]
+    def close(self, *args: Any, **kwargs: Any) -> Any:
+        # close_all() must not load an unused backend, which may not be installed.
+        if not _is_unevaluated(self):
+            return super().__getattr__("close")(*args, **kwargs)
+
+
+class PerThreadConnection(_LazyConnection, threading.local):
+    """A lazy connection that calls its function once in each thread that uses it."""
 
 
 def add_lazy_connections(handler: Any) -> None:
@@ -46,7 +62,7 @@ def add_lazy_connections(handler: Any) -> None:
 
 def set_lazy_connection(handler: Any, alias: str) -> None:
     """Give the current thread or task its own connection for an alias, created on first use."""
-    handler[alias] = SimpleLazyObject(partial(handler.create_connection, alias))
+    handler[alias] = _LazyConnection(partial(handler.create_connection, alias))
 
 
 def get_thread_sensitive_executors() -> MutableMapping[Any, Executor]:

@@ -30,7 +30,7 @@ from django_leasequeue.tasks.recurrence import MISSED_RUN_THRESHOLD
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
 from django_leasequeue.worker.chores.chore import BackgroundChore
-from django_leasequeue.worker.connections.connection_threads import (
+from django_leasequeue.worker.connections.cache_clients import (
     share_cache_and_backend_clients,
 )
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry

@@ -18,7 +18,7 @@ from django.apps import apps
 from django.urls import set_urlconf
 from django.utils import timezone, translation
 
-from django_leasequeue.worker.connections.connection_threads import (
+from django_leasequeue.worker.connections.cache_clients import (
     share_cache_and_backend_clients,
 )
 

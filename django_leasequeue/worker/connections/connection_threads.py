@@ -18,13 +18,15 @@ from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
 from asgiref.sync import ThreadSensitiveContext
-from django.core.cache import caches
 from django.db import connections
 
 from django_leasequeue import clock
-from django_leasequeue.private_api.framework import (
-    add_lazy_connections,
-    get_thread_sensitive_executors,
+from django_leasequeue.private_api.framework import get_thread_sensitive_executors
+from django_leasequeue.worker.connections.cache_clients import (
+    BorrowedClients,
+    IdleClients,
+    share_cache_and_backend_clients,
+    track_helper_call,
 )
 from django_leasequeue.worker.connections.job_connections import (
     JobConnections,
@@ -39,28 +41,7 @@ from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.run.stacks import call_in_helper_thread
 from django_leasequeue.worker.run.transaction_renewal import get_job_of_context
 
-try:
-    from django.tasks import task_backends
-except ImportError:  # django.tasks was added in Django 6.0.
-    try:
-        from django_tasks import task_backends  # type: ignore[no-redef]
-    except ImportError:
-        task_backends = None  # type: ignore[assignment]
-
 Item = TypeVar("Item")
-
-
-def share_cache_and_backend_clients() -> None:
-    """Make the jobs in this thread share their cache clients and task backend clients.
-
-    Otherwise every job would have to reconnect: Django stores these clients in context
-    variables, and each job runs in its own copy of the context, which is then
-    discarded. Call this in the context from which those copies are made. Clients are
-    still created lazily.
-    """
-    handlers: tuple[Any, ...] = (caches, task_backends)
-    for handler in filter(None, handlers):
-        add_lazy_connections(handler)
 
 
 class LowestThreadFirstQueue(SimpleQueue[Item]):
@@ -166,6 +147,8 @@ class DatabaseThreadPool:
         self._idle_threads: deque[tuple[ThreadPoolExecutor, float]] = deque()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
+        #: The cache and task backend clients that this event loop's runs can borrow.
+        self.idle_clients: IdleClients = {}
 
     def acquire(self) -> ThreadPoolExecutor:
         """Return an idle or new thread for the exclusive use of one run."""
@@ -219,11 +202,11 @@ class EventLoopExecutor(ThreadPoolExecutor):
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Schedule the call, followed by the cleanup of its thread's connections."""
-        return super().submit(
-            call_in_helper_thread,
-            get_job_of_context(copy_context()),
-            partial(_call_and_clean_up_connections, partial(call, *args, **kwargs)),
-        )
+        job = get_job_of_context(copy_context())
+        call = partial(_call_and_clean_up_connections, partial(call, *args, **kwargs))
+        future = super().submit(call_in_helper_thread, job, call)
+        track_helper_call(future, job)
+        return future
 
 
 def _call_and_clean_up_connections(call: Callable[[], Any]) -> Any:
@@ -254,11 +237,14 @@ class AsyncTaskConnections(Executor):
 
     Inside the block, asgiref passes the task's sync_to_async() calls to this executor.
     It runs them all in one thread, and cleans up that thread's connections on exit.
-    Their queries are cancelled if the task exceeds `limit`.
+    Their queries are cancelled if the task exceeds `limit`. The run's `clients` are
+    given back only if its connections are fit for reuse too.
     """
 
-    def __init__(self, threads: DatabaseThreadPool, limit: RunTimeLimit) -> None:
-        self._thread_pool, self._time_limit = threads, limit
+    def __init__(
+        self, threads: DatabaseThreadPool, limit: RunTimeLimit, clients: BorrowedClients
+    ) -> None:
+        self._thread_pool, self._time_limit, self._clients = threads, limit, clients
         self._thread_sensitive_context: Any = ThreadSensitiveContext()
         self._database_thread: ThreadPoolExecutor | None = None
         self._job_connections = JobConnections()
@@ -281,6 +267,7 @@ class AsyncTaskConnections(Executor):
             )
 
         def call_with_tracking() -> Any:
+            self._clients.thread_ids.add(threading.get_ident())
             with self._time_limit.track_connections():
                 return call(*args, **kwargs)
 
@@ -289,15 +276,18 @@ class AsyncTaskConnections(Executor):
     async def __aexit__(self, kind: Any, error: Any, trace: Any) -> None:
         get_thread_sensitive_executors().pop(self._thread_sensitive_context, None)
         await self._thread_sensitive_context.__aexit__(kind, error, trace)
-        if self._database_thread is None:
-            return
         if error is not None:
             self._job_connections.close_connections_on_exit()
-        thread, job_connections = self._database_thread, self._job_connections
+        if self._database_thread is not None:
+            await self._release_thread(self._database_thread)
+        if not self._job_connections.is_state_unknown:
+            self._clients.give_back()
+
+    async def _release_thread(self, thread: ThreadPoolExecutor) -> None:
+        """Wait for the thread's last call and its cleanup, and return it to the pool."""
+        clean_up = self._job_connections.__exit__
         cleanup = asyncio.wrap_future(
-            thread.submit(
-                copy_context().run, _call_with_stall_detection, job_connections.__exit__
-            )
+            thread.submit(copy_context().run, _call_with_stall_detection, clean_up)
         )
         try:
             await asyncio.shield(cleanup)

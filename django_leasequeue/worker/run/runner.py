@@ -24,6 +24,7 @@ from django_leasequeue.steps.run.generators import (
     run_generator_blocking,
 )
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.worker.connections.cache_clients import BorrowedClients
 from django_leasequeue.worker.connections.connection_threads import (
     AsyncTaskConnections,
     DatabaseThreadPool,
@@ -98,9 +99,11 @@ async def arun_task(
         if not isinstance(run, RunLifecycle):
             return run
         with run:
+            clients = BorrowedClients(job, threads.idle_clients)
             if begin is not None:
                 await begin()
-            return strip_traceback_locals(await _execute_in_event_loop(run, threads))
+            outcome = await _execute_in_event_loop(run, threads, clients)
+            return strip_traceback_locals(outcome)
     except Exception as error:
         return _internal_error_outcome(job, error)
 
@@ -148,11 +151,11 @@ def _execute_in_thread(run: RunLifecycle) -> Outcome:
 
 
 async def _execute_in_event_loop(
-    run: RunLifecycle, threads: DatabaseThreadPool
+    run: RunLifecycle, threads: DatabaseThreadPool, clients: BorrowedClients
 ) -> Outcome:
     """Await an `async def` task in the current event loop. See arun_task()."""
     limit = run.context.limit
-    async with AsyncTaskConnections(threads, limit) as job_connections:
+    async with AsyncTaskConnections(threads, limit, clients) as job_connections:
         # Run the job in its own asyncio.Task, so that two kinds of CancelledError can
         # be distinguished: the job cancelling itself (a failure), and the worker
         # cancelling this coroutine.

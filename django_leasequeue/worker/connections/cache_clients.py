@@ -1,0 +1,98 @@
+"""Keep the clients of Django's caches and task backends from one job to the next."""
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from django.core.cache import caches
+
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.private_api.framework import (
+    PerThreadConnection,
+    add_lazy_connections,
+)
+from django_leasequeue.worker.run.stacks import get_asyncio_tasks
+
+try:
+    from django.tasks import task_backends
+except ImportError:  # django.tasks was added in Django 6.0.
+    try:
+        from django_tasks import task_backends  # type: ignore[no-redef]
+    except ImportError:
+        task_backends = None  # type: ignore[assignment]
+
+# A handler, an alias, and its settings, which a test may override while a worker runs.
+_ClientKey = tuple[Any, str, str]
+IdleClients = dict[_ClientKey, list[Any]]
+
+_HANDLERS: list[Any] = list(filter(None, (caches, task_backends)))
+# The job of each unfinished call in an event loop's default executor.
+_jobs_by_helper_call: dict[Future[Any], ClaimedJob | None] = {}
+
+
+class _OtherThread(threading.local):
+    def __init__(self) -> None:
+        self.clients: dict[_ClientKey, Any] = {}
+
+
+_other_thread = _OtherThread()
+
+
+def share_cache_and_backend_clients() -> None:
+    """Make the jobs in this thread share their cache clients and task backend clients.
+
+    Otherwise every job would have to reconnect: Django stores these clients in context
+    variables, and each job runs in its own copy of the context, which is then
+    discarded. Call this in the context from which those copies are made. Clients are
+    still created lazily.
+    """
+    for handler in _HANDLERS:
+        add_lazy_connections(handler)
+
+
+def track_helper_call(call: Future[Any], job: ClaimedJob | None) -> None:
+    """Keep the job from giving back its clients while a call in another thread may use them."""
+    _jobs_by_helper_call[call] = job
+    call.add_done_callback(_jobs_by_helper_call.pop)
+
+
+class BorrowedClients:
+    """The clients of the async run in the current context, each borrowed on first use.
+
+    They serve the event loop and the run's database thread. Other threads keep their
+    own, since they work in parallel and Memcached's clients aren't thread-safe.
+    """
+
+    def __init__(self, job: ClaimedJob, idle: IdleClients) -> None:
+        self._job, self._idle = job, idle
+        self._clients: dict[_ClientKey, Any] = {}
+        #: The threads that use the borrowed clients.
+        self.thread_ids = {threading.get_ident()}
+        for handler in _HANDLERS:
+            for alias in handler:
+                handler[alias] = PerThreadConnection(partial(self._get, handler, alias))
+
+    def give_back(self) -> None:
+        """Let other runs use the clients, unless this one has left a coroutine or call behind."""
+        if self._clients and not self._has_unfinished_work():
+            for key, client in self._clients.items():
+                self._idle.setdefault(key, []).append(client)
+
+    def _get(self, handler: Any, alias: str) -> Any:
+        key = handler, alias, repr(handler.settings[alias])
+        is_borrowed = threading.get_ident() in self.thread_ids
+        clients = self._clients if is_borrowed else _other_thread.clients
+        if key not in clients:
+            with suppress(LookupError):
+                return clients.setdefault(key, self._idle[key].pop())
+            clients[key] = handler.create_connection(alias)
+        return clients[key]
+
+    def _has_unfinished_work(self) -> bool:
+        tasks = get_asyncio_tasks(self._job, asyncio.get_running_loop())
+        return any(task is not asyncio.current_task() for task in tasks) or any(
+            job is self._job for job in _jobs_by_helper_call.copy().values()
+        )
