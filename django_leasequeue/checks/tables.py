@@ -18,6 +18,7 @@ from django.db.models import QuerySet
 from django_leasequeue import db
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
+from django_leasequeue.checks.job_ids import check_job_ids
 from django_leasequeue.concurrency import get_job_limits, limits_to_column_values
 from django_leasequeue.conf import conf
 from django_leasequeue.db.queries.bounded_reads import (
@@ -60,6 +61,7 @@ def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
     yield from _check_broken_schedules(alias)
     yield from _check_pending_jobs(alias)
     yield from check_connection_limit(alias)
+    yield from check_job_ids(alias)
     missing_tables = sorted(
         set(tables) - set(connections[alias].introspection.table_names())
     )
