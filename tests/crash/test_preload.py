@@ -9,6 +9,7 @@ import sys
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -142,11 +143,30 @@ def test_output_is_written_once_and_each_child_runs_the_exit_handlers(start):
     assert f"Exit handler of {process.fork_server}." not in process.output
 
 
-def test_threads_of_the_project_are_named(start):
-    process = start(trap="thread")
+@pytest.mark.parametrize(
+    ("trap", "name"), [("thread", "flags"), ("native thread", "pool (native)")]
+)
+def test_threads_of_the_project_are_named(start, trap, name):
+    process = start(trap=trap)
     run()
     stop(process)
-    assert "Preloaded children don't inherit these threads: flags." in process.output
+    assert f"Preloaded children don't inherit these threads: {name}." in process.output
+
+
+def test_thread_that_ends_at_the_fork_is_not_named(start):
+    process = start(trap="native thread until the fork")
+    run()
+    stop(process)
+    assert "don't inherit these threads" not in process.output
+
+
+def test_thread_that_is_exiting_is_not_named(caplog):
+    from django_leasequeue.worker.preload import server  # Windows can't import this.
+
+    with mock.patch.object(server, "_get_other_thread_names") as get_names:
+        get_names.side_effect = [["python (native)"], []]
+        server._warn_about_threads()
+    assert caplog.text == ""
 
 
 def test_children_report_a_task_module_that_cannot_be_imported(start):

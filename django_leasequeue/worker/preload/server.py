@@ -9,9 +9,11 @@ import signal
 import socket
 import sys
 import threading
+import time
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, wait
+from pathlib import Path
 from typing import NoReturn
 
 from django.core.cache import caches
@@ -37,6 +39,8 @@ from django_leasequeue.worker.threads import flush_streams
 
 # The channel, and the four descriptors of a ChildBootstrap.
 _DESCRIPTORS_PER_REQUEST = 5
+# Linux still lists a thread for a moment after it has been joined.
+_THREAD_EXIT_SECONDS = 0.2
 
 
 def start_fork_server() -> ForkClient:
@@ -55,23 +59,41 @@ def start_fork_server() -> ForkClient:
     server_end.close()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     logger.info("The project is preloaded in the fork server, process %s.", pid)
+    # Some libraries, such as NumPy's OpenBLAS, end their threads when a fork begins.
+    _warn_about_threads()
     return ForkClient(pid, client_end)
 
 
+def _warn_about_threads() -> None:
+    if _get_other_thread_names():
+        time.sleep(_THREAD_EXIT_SECONDS)
+    if names := _get_other_thread_names():
+        logger.warning(
+            "Preloaded children don't inherit these threads: %s. If tasks or log handlers need "
+            "one that doesn't restart after a fork, start it in a receiver of worker_started.",
+            ", ".join(names),
+        )
+
+
+def _get_other_thread_names() -> list[str]:
+    """Return the names of this process's other threads, including those unknown to Python."""
+    names = {thread.native_id: thread.name for thread in threading.enumerate()}
+    for path in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # The thread may have ended.
+            name = (path / "comm").read_text(errors="replace").strip()
+            names.setdefault(int(path.name), f"{name} (native)")
+    names.pop(threading.get_native_id(), None)
+    return sorted(set(names.values()))
+
+
 def _prepare_for_fork() -> None:
-    """Close everything that processes must not share, and warn about threads that remain."""
+    """Close everything that processes must not share."""
     connections.close_all()
     pools = get_pools_by_alias()
     while pools:
         pools.popitem()[1].close()
     caches.close_all()
     stop_watchdog()  # The system checks have started it.
-    if others := set(threading.enumerate()) - {threading.current_thread()}:
-        logger.warning(
-            "Preloaded children don't inherit these threads: %s. If tasks or log handlers need "
-            "one that doesn't restart after a fork, start it in a receiver of worker_started.",
-            ", ".join(sorted(thread.name for thread in others)),
-        )
     flush_streams()  # Otherwise each child would write the buffered text again.
     process.freeze_startup_objects()
 

@@ -4,6 +4,7 @@ $PRELOAD_TRAP selects a further mishap. Only workers import this module.
 """
 
 import atexit
+import ctypes
 import errno
 import os
 import random
@@ -86,6 +87,20 @@ def _report_connections_before_fork():
         print(f"Open at a fork: {aliases}")
 
 
+def _start_native_thread():
+    """Start a thread that waits in C, and return a function that ends it."""
+    libc, thread = ctypes.CDLL(None), ctypes.c_ulong()
+    libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)
+    libc.pthread_setname_np(thread, b"pool")
+    signal.signal(signal.SIGURG, lambda *_: None)
+
+    def stop():
+        while os.getpid() == IMPORTED_BY and libc.pthread_tryjoin_np(thread, None):
+            libc.pthread_kill(thread, signal.SIGURG)
+
+    return stop
+
+
 def _run_exit_handler():
     print(f"Exit handler of {os.getpid()}.")
 
@@ -99,6 +114,10 @@ atexit.register(_run_exit_handler)
 print("The tasks are imported.")
 if TRAP == "thread":
     threading.Thread(target=threading.Event().wait, name="flags", daemon=True).start()
+elif TRAP == "native thread":
+    _start_native_thread()
+elif TRAP == "native thread until the fork":
+    os.register_at_fork(before=_start_native_thread())
 elif TRAP == "failed fork":
     os.fork = _fork_but_fail_once
 elif TRAP == "death after fork":
