@@ -228,7 +228,15 @@ def _parse_job_keys(pairs: list[list[Any]]) -> set[JobKey]:
 def _create_anonymous_file() -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create("leasequeue-board")
-    with tempfile.TemporaryFile() as file:
+    try:
+        with tempfile.TemporaryFile() as file:
+            return os.dup(file.fileno())
+    except OSError:
+        # In a read-only container, only this directory is writable. It is the second
+        # choice because it is small, and writing to a mapped file crashes when it is full.
+        if not os.access("/dev/shm", os.W_OK):
+            raise
+    with tempfile.TemporaryFile(dir="/dev/shm") as file:
         return os.dup(file.fileno())
 
 
