@@ -4,6 +4,7 @@ Most of these checks run once per registered task; see make_per_task_check().
 """
 
 import contextlib
+import inspect
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -184,14 +185,19 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report the task's schedules that would fail to create a job."""
     for rule in task.schedule:
         schedule = Schedule(name=rule.name, **rule.columns(task.name))
-        # Don't call the task's limit functions. They may query a table that doesn't exist
-        # yet, and the error would keep `migrate` from creating it.
+        # Don't call the task's limit and dedup functions. They may query a table or row
+        # that doesn't exist yet, and the error would keep `migrate` from creating it.
         schedule.options = {
             name: [] for name in task.computed_limit_options
         } | schedule.options
+        dedup = task.dedup if schedule.options.get("dedup") is None else None
+        if callable(dedup):
+            schedule.options["dedup"] = "placeholder"
         using = routing.get_queue_database(rule.queue or task.queue)
         try:
             firing.validate_schedule(schedule, using)
+            if callable(dedup):
+                _check_dedup_parameters(dedup, schedule)
         except Exception as error:
             yield make_check_message(
                 "E205",
@@ -199,6 +205,15 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
                 f"job: {describe_error(error)}",
                 "Fix the arguments of cron(...) or every(...).",
             )
+
+
+def _check_dedup_parameters(function: Callable[..., Any], schedule: Schedule) -> None:
+    try:
+        with contextlib.suppress(ValueError):  # A builtin may have no signature.
+            signature = inspect.signature(function, follow_wrapped=False)
+            signature.bind(*schedule.args, **schedule.kwargs)
+    except TypeError as error:
+        raise TypeError(f"The dedup function can't be called: {error}") from None
 
 
 @register

@@ -1,5 +1,9 @@
 """Tests for the system checks that report broken declared and stored schedules."""
 
+from unittest import mock
+
+import pytest
+
 from django_leasequeue import every
 from django_leasequeue.checks import databases, tasks
 from django_leasequeue.tasks import registry
@@ -16,6 +20,31 @@ def test_e205_declared_schedule_cannot_create_a_job(settings):
         settings.LEASEQUEUE = {"MAX_ARGUMENT_BYTES": 50}
         [messages] = tasks.check_schedules()
     assert messages.id == "leasequeue.E205" and "'long'" in messages.msg
+
+
+@pytest.mark.parametrize("option", ["dedup", "concurrency", "rate"])
+def test_e205_calls_no_function_that_may_query(option):
+    function = mock.Mock(side_effect=AttributeError("The table has no row yet."))
+    options = {"schedule": every(hours=1), option: lambda: function()}
+    with temporary_task(lambda: None, name="index", **options):
+        assert tasks.check_schedules() == []
+    assert not function.called
+
+
+@pytest.mark.parametrize(
+    ("dedup", "args", "ids"),
+    [
+        (lambda page: f"page:{page}", [1], []),
+        (lambda page: f"page:{page}", [], ["leasequeue.E205"]),
+        (str, [1], []),
+    ],
+)
+def test_e205_compares_the_arguments_with_the_dedup_function(dedup, args, ids):
+    schedule = every(hours=1, args=args)
+    with temporary_task(
+        lambda page=1: None, name="index", dedup=dedup, schedule=schedule
+    ):
+        assert [message.id for message in tasks.check_schedules()] == ids
 
 
 def test_w114_stored_schedule_is_broken():
