@@ -6,12 +6,16 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any
 
+import asgiref
 from asgiref.sync import SyncToAsync
+from django.core.exceptions import ImproperlyConfigured
 from django.db import router
 from django.db.migrations.recorder import MigrationRecorder
 from django.dispatch import Signal
 from django.utils.functional import LazyObject, SimpleLazyObject, empty
 from django.utils.module_loading import import_string
+
+TESTED_ASGIREF_VERSION = "3.14"
 
 
 def has_receivers(signal: Signal, sender: type | None = None) -> bool:
@@ -77,6 +81,19 @@ def get_thread_sensitive_executors() -> MutableMapping[Any, Executor]:
 def get_shared_sync_executor() -> Executor:
     """Return the executor that sync_to_async() uses as a last resort, as in asyncio.run()."""
     return SyncToAsync.single_thread_executor
+
+
+def check_asgiref_names() -> None:
+    """Raise ImproperlyConfigured if asgiref lacks a private name that workers need."""
+    try:
+        get_thread_sensitive_executors()
+        get_shared_sync_executor()
+    except AttributeError as error:
+        raise ImproperlyConfigured(
+            f"Workers don't support asgiref {asgiref.__version__}: {error}. They are tested "
+            f"with asgiref {TESTED_ASGIREF_VERSION}. Install that version, or upgrade "
+            "django-leasequeue."
+        ) from error
 
 
 def has_applied_migrations(connection: Any, app_label: str) -> bool:

@@ -3,6 +3,7 @@
 import ast
 import importlib
 import inspect
+import re
 import subprocess
 import sys
 import threading
@@ -11,13 +12,15 @@ from unittest import mock
 
 import pytest
 from asgiref.sync import AsyncToSync, async_to_sync
+from celery import Celery
 from celery.backends.base import BaseBackend
 from celery.fixups.django import DjangoWorkerFixup
 from celery.result import AsyncResult
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from kombu.transport import virtual
 
-from django_leasequeue.contrib.celery import tasks
+from django_leasequeue.contrib.celery import tasks, versions
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.transport import Channel
 from django_leasequeue.worker.context import JobContext
@@ -178,3 +181,64 @@ def test_async_to_sync_exposes_the_executor_of_its_thread():
         return AsyncToSync.executors.current.submit(threading.current_thread).result()
 
     assert async_to_sync(get_thread)() is threading.current_thread()
+
+
+# A Celery that lacks a name
+
+
+def start_worker_after(code):
+    """Return the last lines that a worker prints, if `code` keeps it from starting."""
+    program = f"""
+import sys
+{code}
+from django.core.management import execute_from_command_line
+execute_from_command_line(["manage.py", "runjobs", "--drain"])
+"""
+    environment = worker_environment()
+    environment["DJANGO_SETTINGS_MODULE"] = "tests.celery.settings"
+    process = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+    )
+    assert process.returncode == 1, process.stderr
+    return process.stderr.strip().rpartition("\n\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("celery.app.backends", "BACKEND_ALIASES"),
+        ("celery.utils.saferepr", "saferepr"),
+        ("celery.worker.state", "REVOKE_EXPIRES"),
+        ("celery.backends.rpc", "RPCBackend"),
+    ],
+)
+def test_error_for_a_missing_import_names_the_tested_versions(module, name):
+    # Celery's own modules have imported the name before it is deleted.
+    code = f"import celery.worker.request, celery.beat, {module}; del {module}.{name}"
+    output = start_worker_after(code)
+    assert name in output and "It is tested with Celery 5.3 to" in output
+
+
+def test_error_for_a_missing_attribute_names_the_tested_versions(app, monkeypatch):
+    monkeypatch.delattr(app, "_fixups")
+    monkeypatch.delattr(Celery, "_fixups")
+    with pytest.raises(ImproperlyConfigured, match=r"_fixups.* tested with Celery 5"):
+        tasks.import_celery_tasks(app)
+
+
+def test_error_without_celery_says_to_install_it():
+    output = start_worker_after("sys.modules['celery'] = None")
+    assert 'pip install "django-leasequeue[celery]"' in output
+
+
+def test_tested_versions_are_those_of_tox():
+    pins = re.findall(r"celery[=~]=(\d+)\.(\d+)", (ROOT / "tox.ini").read_text())
+    oldest, *_, newest = sorted((int(major), int(minor)) for major, minor in pins)
+    expected = "{}.{} to {}.{}".format(*oldest, *newest)
+    assert expected == versions.TESTED_VERSIONS
+    guide = (ROOT / "docs/guide/celery.md").read_text()
+    assert f"Celery {expected}" in " ".join(guide.split())

@@ -4,7 +4,11 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.core.checks import CheckMessage, Tags, register
-from django.core.exceptions import ImproperlyConfigured
+
+from django_leasequeue.contrib.celery.versions import (
+    explain_missing_names,
+    make_celery_error,
+)
 
 try:
     # With lazy imports, Celery would lack its own tasks. An import in `try` is never lazy.
@@ -12,10 +16,7 @@ try:
     from celery.app.backends import BACKEND_ALIASES
     from kombu.transport import TRANSPORT_ALIASES
 except ImportError as error:
-    raise ImproperlyConfigured(
-        "django_leasequeue.contrib.celery requires Celery. Install it with "
-        'pip install "django-leasequeue[celery]".'
-    ) from error
+    raise make_celery_error(error) from error
 
 # Register the URL scheme on import, since another app's ready() may already use Celery.
 TRANSPORT_ALIASES["leasequeue"] = f"{__package__}.transport:Transport"
@@ -31,21 +32,23 @@ class CeleryBridgeConfig(AppConfig):
 
     def import_models(self) -> None:
         """Import the models, and add the settings before any app's ready() reads them."""
-        super().import_models()
-        from django_leasequeue.contrib.celery import conf
+        with explain_missing_names():
+            super().import_models()
+            from django_leasequeue.contrib.celery import conf
 
         conf.add_settings()
 
     def ready(self) -> None:
         """Register the system checks, the signal receivers and the hooks for displaying jobs."""
-        from django_leasequeue.contrib.celery import redaction  # noqa: F401
-        from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
-        from django_leasequeue.contrib.celery.canvas import (
-            chords,  # noqa: F401
-            converted,  # noqa: F401
-            resume,  # noqa: F401
-        )
-        from django_leasequeue.contrib.celery.run import worker_signals  # noqa: F401
+        with explain_missing_names():
+            from django_leasequeue.contrib.celery import redaction  # noqa: F401
+            from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
+            from django_leasequeue.contrib.celery.canvas import (
+                chords,  # noqa: F401
+                converted,  # noqa: F401
+                resume,  # noqa: F401
+            )
+            from django_leasequeue.contrib.celery.run import worker_signals  # noqa: F401
 
         register(_check_app, "leasequeue")
         register(_check_beat_rows, Tags.database)
@@ -53,12 +56,14 @@ class CeleryBridgeConfig(AppConfig):
 
 def _check_app(**kwargs: Any) -> list[CheckMessage]:
     # Import the checks only when they run, which they never do in a web process.
-    from django_leasequeue.contrib.celery import checks
+    with explain_missing_names():
+        from django_leasequeue.contrib.celery import checks
 
     return checks.check_celery_app(**kwargs)
 
 
 def _check_beat_rows(**kwargs: Any) -> list[CheckMessage]:
-    from django_leasequeue.contrib.celery import checks
+    with explain_missing_names():
+        from django_leasequeue.contrib.celery import checks
 
     return checks.check_celery_beat_rows(**kwargs)

@@ -14,6 +14,7 @@ from django_leasequeue.contrib.celery import beat, control, registration
 from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.versions import explain_missing_names
 from django_leasequeue.extensions import (
     add_relay_task,
     add_schedule_poller,
@@ -24,10 +25,12 @@ from django_leasequeue.extensions import (
 
 def import_celery_tasks(app: Celery) -> None:
     """Import the modules that a Celery worker imports when it starts."""
+    with explain_missing_names():
+        fixups = app._fixups
     with ExitStack() as stack:
         # Celery's Django fixup would call django.setup() again, which reconfigures
         # logging, and run the system checks, which import this module.
-        for fixup in filter(None, app._fixups):
+        for fixup in filter(None, fixups):
             receiver = getattr(fixup, "on_import_modules", None)
             for sender in (app, None) if receiver else ():
                 if signals.import_modules.disconnect(receiver, sender=sender):

@@ -7,13 +7,17 @@ from functools import partial
 from typing import Any
 
 from django_leasequeue.conf import conf
-from django_leasequeue.private_api.framework import get_shared_sync_executor
+from django_leasequeue.private_api.framework import (
+    check_asgiref_names,
+    get_shared_sync_executor,
+)
 from django_leasequeue.worker.connections.job_connections import get_innermost_block
 from django_leasequeue.worker.patches import playwright, scope
 
 
 def install() -> None:
     """Patch asgiref, the event loop policy and, if necessary, Playwright."""
+    check_asgiref_names()
     scope.wrap(get_shared_sync_executor(), "submit", _submit_for_job)
     # From Python 3.14 on, a script gets no loop either.
     if sys.version_info < (3, 14) and conf.patch_standard_library:

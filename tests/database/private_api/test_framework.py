@@ -12,9 +12,11 @@ from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
+import asgiref
 import django
 import pytest
 from asgiref.sync import (
+    SyncToAsync,
     ThreadSensitiveContext,
     async_to_sync,
     sync_to_async,
@@ -27,6 +29,7 @@ from django.core.cache import CacheHandler
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import (
     BaseCommand,
+    CommandError,
     call_command,
     execute_from_command_line,
     find_commands,
@@ -49,8 +52,10 @@ from django_leasequeue.private_api.task_results import (
     check_result_fields,
 )
 from django_leasequeue.worker import autoreloader
+from django_leasequeue.worker.patches.install import install_patches
 from tests import urls
 from tests.support.helpers import eventually
+from tests.support.processes import ROOT
 from tests.support.tasks_framework import PACKAGE, TaskResult, task, task_backends
 
 pytestmark = pytest.mark.core
@@ -120,6 +125,29 @@ def test_sync_to_async_falls_back_to_the_shared_executor(monkeypatch):
         monkeypatch.setitem(vars(shared), "submit", executor.submit)
         thread = asyncio.run(sync_to_async(threading.current_thread)())
     assert thread.name.startswith("chosen")
+
+
+@pytest.mark.parametrize(
+    "name", ["context_to_thread_executor", "single_thread_executor"]
+)
+@pytest.mark.django_db(transaction=True)
+def test_missing_name_of_asgiref_stops_a_worker_at_its_start(name, monkeypatch):
+    monkeypatch.delattr(SyncToAsync, name)
+    message = rf"asgiref {asgiref.__version__}: .*'{name}'.* tested with asgiref \d"
+    with pytest.raises(ImproperlyConfigured, match=message), install_patches():
+        pass
+    # The supervisor installs no patches, and must not start children that crash.
+    with pytest.raises(CommandError, match=message):
+        call_command("runjobs", "--drain")
+
+
+def test_tested_version_of_asgiref_is_the_one_that_tox_installs():
+    assert (
+        "constraints = {tox_root}/tests/constraints.txt"
+        in (ROOT / "tox.ini").read_text()
+    )
+    constraints = (ROOT / "tests/constraints.txt").read_text()
+    assert f"\nasgiref=={framework.TESTED_ASGIREF_VERSION}." in constraints
 
 
 def test_app_registry_reports_the_stages_of_setup():
