@@ -1,5 +1,7 @@
 """Tests for check W131, its hint, and the manual's statements for emptying the queue."""
 
+import io
+import re
 import uuid
 from unittest import mock
 
@@ -40,7 +42,8 @@ pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
 ]
 
-[RECIPE] = documents.blocks("sql", (ROOT / "docs/reference/jobs.md").read_text())
+PAGE = (ROOT / "docs/reference/jobs.md").read_text()
+[RECIPE] = documents.blocks("sql", PAGE)
 
 
 def execute(script):
@@ -272,3 +275,10 @@ def test_statements_of_the_manual_empty_the_queue(busy_queue, refund, verb):
     tasks.add.using(after_group="group").dispatch(1, 2)
     run_jobs()
     assert {job.status for job in Job.objects.all()} == {Status.SUCCEEDED}
+
+
+def test_dumpdata_command_of_the_manual_omits_the_queue(busy_queue):
+    [command] = re.findall(r"`(dumpdata .*?)`", PAGE)
+    output = io.StringIO()
+    call_command(*command.split(), stdout=output)
+    assert '"model": "leasequeue.' not in output.getvalue()
