@@ -69,6 +69,18 @@ def get_job_ids_holding_slots(rows: QuerySet[Job], key: str) -> list[int]:
     return sorted(pk for pk, _ in get_running_slot_holders(rows, stored))
 
 
+def count_used_slots(rows: QuerySet[Job], keys: Collection[str]) -> dict[str, int]:
+    """Return how many running jobs count towards each key's limit. Takes no locks."""
+    if not keys:
+        return {}
+    key_rows = slots_queryset(rows).filter(key__in=sorted(keys))
+    stored = dict(key_rows.values_list("key", "holders"))
+    live = get_running_slot_holders(rows, stored.values())
+    return {
+        key: len(live.intersection(parse_slot_holders(stored.get(key)))) for key in keys
+    }
+
+
 def get_running_slot_holders(
     rows: QuerySet[Job], stored: Iterable[object], *, locking: bool = False
 ) -> set[SlotHolder]:

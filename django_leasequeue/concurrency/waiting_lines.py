@@ -668,9 +668,8 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
             locked_lines = statements.lock_lines(batch, only_due=True)
         if not locked_lines:
             return False
-        for row in locked_lines:
-            if row.per is None:
-                in_use[row.key] = len(slots.get_job_ids_holding_slots(rows, row.key))
+        keys = [row.key for row in locked_lines if row.per is None]
+        in_use.update(slots.count_used_slots(rows, keys))
         lines.load_locked_lines(locked_lines)
         lines.save()
     request_wake_for_freed_slots(rows, lines.used_slots_by_key)
@@ -688,12 +687,8 @@ def request_wake_for_freed_slots(rows: QuerySet[Job], in_use: dict[str, int]) ->
     jobs that it saw for each key. If there are fewer now, the check is requested.
     """
     with slots.ignore_database_errors():
-        freed = [
-            key
-            for key in in_use
-            if len(slots.get_job_ids_holding_slots(rows, key)) < in_use[key]
-        ]
-        if freed:
+        counts = slots.count_used_slots(rows, in_use)
+        if freed := [key for key in in_use if counts[key] < in_use[key]]:
             slots.mark_waiting_lines_as_due(rows, freed)
 
 
