@@ -10,6 +10,8 @@ recent start times.
   It is marked as Blocked.AWAITS_TURN_IN_LINE, so workers skip it.
 - Each line stores when it should next be checked. The first claim after that time
   "wakes" (unblocks) as many jobs from the front as the limit allows.
+- A job that joins a line only brings that time forward. A claim may fill hundreds of
+  lines, so it checks a few of those that are due, and leaves the rest to later claims.
 - A job that frees a slot wakes the front of its key's line itself, or else makes the
   line's check due (slots.py).
 - A woken job keeps its entry until it starts. So newer jobs can't overtake it, and
@@ -64,7 +66,7 @@ if TYPE_CHECKING:
 # Maximum number of jobs per queue that one limit unblocks ahead of time. Whenever one
 # of them starts, the next waiting job is unblocked.
 MAX_WOKEN_JOBS = 100
-# Maximum number of waiting lines whose jobs are woken in one transaction.
+# Maximum number of waiting lines that are checked at once merely because they are due.
 _WAITING_LINE_BATCH_SIZE = 20
 # Bounds, in microseconds, for how often to check whether a limit's waiting jobs can
 # start. Without polling they could wait forever, for example if the job ahead of them
@@ -123,8 +125,11 @@ class _WaitingLineState:
     shared_limit_ids: set[int]
     has_waiting_jobs: bool
     used_at: int
-    # The value of `used_at` in the database.
-    stored_used_at: int
+    # The time of the next check. None if no job waits.
+    wake_at: int | None
+    needs_saving: bool = False
+    # Whether a job has started or moved to another line, so that the next must be woken.
+    has_advanced: bool = False
     # The number of jobs that have stopped waiting for this limit during this
     # transaction, because they now wait for another of their limits.
     jobs_moved_to_other_lines: int = 0
@@ -132,6 +137,29 @@ class _WaitingLineState:
     first_entries_by_queue: dict[str, dict[int, _WaitingJobEntry]] = field(
         default_factory=dict
     )
+
+    def check_by(self, time: int) -> None:
+        """Make sure that the line's next check is due no later than `time`."""
+        if self.wake_at is None or time < self.wake_at:
+            self.wake_at, self.needs_saving = time, True
+
+    def get_column_values(self) -> dict[str, object]:
+        """Return the values to store in the line's row."""
+        retention = (
+            round((self.rate_period_seconds or 0) * MICROS_PER_SECOND)
+            + _EMPTY_LINE_RETENTION_MICROS
+        )
+        # Round up, because an update is far cheaper if no indexed column changes.
+        kept_until = self.used_at + retention
+        kept_until += -kept_until % _USED_AT_PRECISION_MICROS
+        starts = self.rate_window.job_starts_to_save if self.rate_window else []
+        return {
+            "starts": json.dumps(starts, separators=(",", ":")),
+            "shared": json.dumps(sorted(self.shared_limit_ids), separators=(",", ":")),
+            "wake_at": self.wake_at and micros_to_datetime(self.wake_at),
+            "used_at": micros_to_datetime(self.used_at),
+            "kept_until": micros_to_datetime(kept_until),
+        }
 
 
 class LockedWaitingLines:
@@ -162,9 +190,6 @@ class LockedWaitingLines:
         self._job_ids_to_block: list[int] = []
         # The (waiting line id, queue) in which each of those jobs will wait.
         self._joined_lines: set[tuple[int, str]] = set()
-        # The ids of the waiting lines that have changed, or whose next check is due.
-        # save() looks in these lines for jobs to unblock.
-        self._line_ids_to_check: set[int] = set()
         #: Whether any job was added to a waiting line, or was woken in one.
         self.has_blocked_or_woken_jobs = False
         #: For each concurrency key that jobs still wait for, how many jobs count towards its limit.
@@ -222,11 +247,8 @@ class LockedWaitingLines:
         # The clock was read just before the locks were taken, so another claim may have
         # recorded a later start. RateWindow then allows no start, as if the clock had
         # been set back, which keeps the starts in chronological order.
-        now = max(row.now for row in locked)
-        self._now_micros = datetime_to_micros(now)
+        self._now_micros = datetime_to_micros(max(row.now for row in locked))
         for row in locked:
-            if row.wake_at is not None and row.wake_at <= now:
-                self._line_ids_to_check.add(row.id)
             window = (
                 None
                 if row.per is None
@@ -234,7 +256,6 @@ class LockedWaitingLines:
                     decode_json_column(row.starts), row.per, self._now_micros
                 )
             )
-            used_at = datetime_to_micros(row.used_at)
             self._locked_lines_by_id[row.id] = _WaitingLineState(
                 row.id,
                 row.key,
@@ -242,8 +263,8 @@ class LockedWaitingLines:
                 window,
                 set(decode_json_column(row.shared)),
                 has_waiting_jobs=row.wake_at is not None,
-                used_at=used_at,
-                stored_used_at=used_at,
+                used_at=datetime_to_micros(row.used_at),
+                wake_at=datetime_to_micros(row.wake_at) if row.wake_at else None,
             )
 
     def has_locked_all_limits(self, limits: list[Limit]) -> bool:
@@ -292,10 +313,13 @@ class LockedWaitingLines:
         for limit in limits:
             line = self._locked_lines_by_id[limit.waiting_line_id]
             self._remove_job_from_line(line, job)
-            self._line_ids_to_check.add(line.pk)
-            line.used_at = self._now_micros
             if line.rate_window is not None:
                 line.rate_window.record_job_start()
+                line.needs_saving = True
+            elif self._now_micros - line.used_at >= _USED_AT_PRECISION_MICROS:
+                # A key's line needs saving just often enough to keep it from being pruned.
+                line.needs_saving = True
+            line.used_at, line.has_advanced = self._now_micros, True
 
     def add_waiting_job(
         self,
@@ -339,11 +363,14 @@ class LockedWaitingLines:
                 keeps_turn or (had_entry and awaited.pk in line.shared_limit_ids)
             ):
                 line.jobs_moved_to_other_lines += had_entry
+                line.has_advanced |= had_entry
                 continue
             if not line.has_waiting_jobs:
                 line.has_waiting_jobs, line.shared_limit_ids = True, needed
                 line.used_at = self._now_micros
-            line.shared_limit_ids = line.shared_limit_ids & needed
+            if not line.shared_limit_ids <= needed:
+                line.shared_limit_ids = line.shared_limit_ids & needed
+                line.needs_saving = True
             entry = self._entry_queryset.model(
                 line=line.pk,
                 queue=job.queue,
@@ -358,7 +385,8 @@ class LockedWaitingLines:
                     rank, due, job.id, limit.limit, _KEEPS_TURN, pk=0
                 )
             self._entries_to_create.append(entry)
-            self._line_ids_to_check.add(line.pk)
+            # The new entry lets no other job start sooner.
+            line.check_by(self._get_next_start_time(line, limit.limit))
 
     def save(self) -> None:
         """Write the pending changes to the database, and unblock the jobs that may now start."""
@@ -372,50 +400,32 @@ class LockedWaitingLines:
                 self._job_queryset, self._job_ids_to_block, status=Status.PENDING
             )
             waiting.update(blocked=Blocked.AWAITS_TURN_IN_LINE)
+        checks_left = _WAITING_LINE_BATCH_SIZE
         for line in self._locked_lines_by_id.values():
-            # If jobs wait for a concurrency key, always check whether they can start. A
-            # job with that key may have just finished. Its worker couldn't request this
-            # check, because this transaction has locked the key's waiting line.
-            may_have_free_slot = line.has_waiting_jobs and line.rate_window is None
-            if line.pk not in self._line_ids_to_check and not may_have_free_slot:
-                continue
-            # Starting a job changes only `used_at` in the empty line of a concurrency key.
-            # That needs saving just often enough to keep the row from being pruned.
-            if (
-                line.rate_window is None
-                and not line.has_waiting_jobs
-                and line.used_at - line.stored_used_at < _USED_AT_PRECISION_MICROS
+            if line.rate_window is None and line.has_waiting_jobs:
+                # A job with this key may have just finished. Its worker couldn't request
+                # a check, because this transaction has locked the key's waiting line.
+                line.check_by(self._now_micros)
+            is_due = line.wake_at is not None and line.wake_at <= self._now_micros
+            if line.has_waiting_jobs and (
+                line.has_advanced or (is_due and checks_left > 0)
             ):
-                continue
-            times = []
-            for front, queue in (
-                _iter_first_entries_per_queue(self._job_queryset, line.pk)
-                if line.has_waiting_jobs
-                else ()
-            ):
-                wake_at, any_woken = self._wake_startable_jobs(line, front, queue)
-                times.append(wake_at)
-                self.has_blocked_or_woken_jobs |= any_woken
-            if times and line.rate_window is None:
-                self.used_slots_by_key[line.key] = self._count_used_slots(line.key)
-            retention = (
-                round((line.rate_period_seconds or 0) * MICROS_PER_SECOND)
-                + _EMPTY_LINE_RETENTION_MICROS
-            )
-            # Round up, because an update is far cheaper if no indexed column changes.
-            kept_until = line.used_at + retention
-            kept_until += -kept_until % _USED_AT_PRECISION_MICROS
-            starts = line.rate_window.job_starts_to_save if line.rate_window else []
-            changes[line.pk] = {
-                "starts": json.dumps(starts, separators=(",", ":")),
-                "shared": json.dumps(
-                    sorted(line.shared_limit_ids), separators=(",", ":")
-                ),
-                "wake_at": micros_to_datetime(min(times)) if times else None,
-                "used_at": micros_to_datetime(line.used_at),
-                "kept_until": micros_to_datetime(kept_until),
-            }
+                checks_left -= 1
+                self._check_line(line)
+            if line.needs_saving:
+                changes[line.pk] = line.get_column_values()
         self._statements.save_lines(changes)
+
+    def _check_line(self, line: _WaitingLineState) -> None:
+        """Unblock the line's jobs that may start, and set the time of its next check."""
+        times = []
+        for front, queue in _iter_first_entries_per_queue(self._job_queryset, line.pk):
+            wake_at, any_woken = self._wake_startable_jobs(line, front, queue)
+            times.append(wake_at)
+            self.has_blocked_or_woken_jobs |= any_woken
+        if times and line.rate_window is None:
+            self.used_slots_by_key[line.key] = self._count_used_slots(line.key)
+        line.wake_at, line.needs_saving = min(times, default=None), True
 
     def _wake_startable_jobs(
         self, line: _WaitingLineState, front: list[_WaitingJobEntry], queue: str
@@ -587,7 +597,7 @@ class LockedWaitingLines:
         pk = self._entry_ids_by_job[job.id].pop(line.pk, None)
         if pk is not None:
             self._entry_ids_to_delete.append(pk)
-            self._line_ids_to_check.add(line.pk)
+            line.check_by(self._now_micros)
             line.first_entries_by_queue.get(job.queue, {}).pop(job.id, None)
         return pk is not None
 

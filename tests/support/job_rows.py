@@ -216,6 +216,14 @@ def capture_statements(using="default"):
         yield executed
 
 
+def count_statements(function, *args, **kwargs):
+    """Return the function's result and its number of statements, except transaction control."""
+    with capture_statements() as seen:
+        result = function(*args, **kwargs)
+    ignored = ("SAVEPOINT", 'SET "claims" =')  # The second takes SQLite's write lock.
+    return result, sum(not any(text in sql for text in ignored) for sql in seen)
+
+
 def prepend_statement(execute, sql, params, many, context):
     """Execute `sql` with another statement prepended to it, as django-pgtrigger does."""
     status = context["connection"].connection.info.transaction_status

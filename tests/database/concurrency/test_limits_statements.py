@@ -20,7 +20,13 @@ from django_leasequeue.worker.connections.statement_timeout import StatementTime
 from django_leasequeue.worker.execution.outcome_writer import OutcomeWriter
 from tests.support.databases.drivers import skip_with_psycopg2
 from tests.support.helpers import in_thread
-from tests.support.job_rows import WORKER, capture_statements, claim, ids
+from tests.support.job_rows import (
+    WORKER,
+    capture_statements,
+    claim,
+    count_statements,
+    ids,
+)
 from tests.tasks import add, record_effect_atomically
 
 pytestmark = pytest.mark.server
@@ -40,14 +46,6 @@ def dispatch(keys, **options):
 
 def settle(jobs):
     Job.objects.settle([(job, Succeeded("3")) for job in jobs])
-
-
-def count_statements(function, *args, **kwargs):
-    """Return the function's result and its number of statements, except transaction control."""
-    with capture_statements() as seen:
-        result = function(*args, **kwargs)
-    ignored = ("SAVEPOINT", 'SET "claims" =')  # The second takes SQLite's write lock.
-    return result, sum(not any(text in sql for text in ignored) for sql in seen)
 
 
 def claim_result(limit=10, **options):
