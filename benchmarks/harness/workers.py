@@ -43,7 +43,10 @@ class RunningWorkers:
         return set(self._stats())
 
     def wait_for(
-        self, condition: Callable[[], bool], seconds: float = WAIT_TIMEOUT_SECONDS
+        self,
+        condition: Callable[[], bool],
+        seconds: float = WAIT_TIMEOUT_SECONDS,
+        interval: float = 0.002,
     ) -> None:
         """Wait until `condition()` is true. Raise WorkersNotReady on timeout or if a
         worker exits.
@@ -56,7 +59,7 @@ class RunningWorkers:
             if died or clock.now() > deadline:
                 log = (self.directory / "log").read_text(errors="replace")
                 raise WorkersNotReady(f"The workers are not ready:\n{log[-3000:]}")
-            time.sleep(0.002)
+            time.sleep(interval)
 
     def stop(self) -> None:
         """Stop the workers gracefully. Their records can still be read."""

@@ -13,6 +13,20 @@ One worker runs a backlog of jobs that each update a row. The kinds are:
   loop    jobs with a loop of two items, and a step for each
   sleep   jobs with one sleep, which are timed to the end of the backlog
 
+In these kinds, the jobs belong to many customers in turn:
+
+  queues      in 500 queues
+  priorities  of 200 priorities
+  shares      of 500 shares
+  rates       with 500 rates that aren't reached
+  customers   with such a rate, a concurrency key and a share for each of 500 customers
+
+In a burst, the rates are used up. It is timed until the worker has set all jobs aside:
+
+  burst            of one customer
+  burst_rates      of 500 customers
+  burst_customers  of 500 customers, who also have a concurrency key and a share each
+
 The table has the medians of the turns. CPU times and the worker's context switches are
 per job, include the task's own work, and come from Linux's /proc.
 

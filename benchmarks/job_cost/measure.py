@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from django.apps import apps
 from django.core.management import call_command
@@ -23,28 +24,31 @@ from benchmarks.harness.workers import (
     RunningWorkers,
     run_workers,
 )
-from benchmarks.job_cost.kinds import KINDS
+from benchmarks.job_cost.kinds import KINDS, Kind
 from benchmarks.models import Row
 from benchmarks.peers.workloads import RATE_LIMIT, RATE_PERIOD_SECONDS
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue
+from django_leasequeue.states import Blocked
 
 # Timing starts after this many seconds, or after a tenth of the jobs if that is sooner.
 WARM_UP_SECONDS = 0.3
 # More frequent polls would compete with the worker for the CPU.
 POLL_SECONDS = 0.01
+DAY_SECONDS = 86_400
 
 
 def measure(
     kind: str, count: int, seconds: float, server_pid: int | None
 ) -> list[float]:
     """Return jobs per second, and per job the worker's µs, its switches and the server's µs."""
+    call_command("flush", interactive=False, verbosity=0)
+    if KINDS[kind].is_throttled:
+        return measure_burst(kind, count, server_pid)
+    if kind != "empty":
+        Row.objects.bulk_create(Row(pk=number) for number in range(count))
     dispatch_backlog(kind, count)
     runs_per_job = KINDS[kind].runs_per_job
-    command = [*RUNJOBS, *KINDS[kind].worker_options]
-    db_settings = json.loads(os.environ["BENCHMARK_DATABASE"])
-    path = {"PYTHONPATH": os.environ["PYTHONPATH"]}
-    with run_workers(command, db_settings, extra_env=path) as running:
-        running.wait_for(lambda: running.records.processes == 1)
+    with start_worker(kind) as running:
         released = Reading(running, server_pid)
         running.records.release_workers()
         if runs_per_job > 1:
@@ -63,28 +67,75 @@ def measure(
         raise AssertionError("A job ran twice.")
     if Job.objects.filter(status="failed").exists():
         raise AssertionError("A job failed.")
-    jobs = (last.jobs - first.jobs) / runs_per_job
+    return get_figures(first, last, (last.jobs - first.jobs) / runs_per_job)
+
+
+def measure_burst(kind: str, count: int, server_pid: int | None) -> list[float]:
+    """Like measure(), but for jobs that the worker only puts into waiting lines."""
+    customers = min(KINDS[kind].customers, count)
+    dispatch_backlog(kind, customers)  # These jobs use the rates up.
+    with start_worker(kind) as running:
+        running.records.release_workers()
+        running.wait_for(lambda: not state.has_unfinished_jobs())
+        Queue.objects.pause("default")
+        dispatch_backlog(kind, count)
+        # This job is behind the burst, so most of the wait for it needs no queries.
+        tasks.noop.using(rate=leasequeue.Rate("last", 1, per=1)).dispatch(0)
+        first = Reading(running, server_pid)
+        Queue.objects.resume("default")
+        wait_for_jobs(running, customers + 1, WAIT_TIMEOUT_SECONDS)
+        unread = Job.objects.pending().filter(blocked=Blocked.NOT_BLOCKED_WITH_LIMITS)
+        running.wait_for(lambda: not unread.exists(), interval=5 * POLL_SECONDS)
+        last = Reading(running, server_pid)
+    if last.jobs != customers + 1:
+        raise AssertionError("A rate was exceeded.")
+    return get_figures(first, last, count)
+
+
+@contextlib.contextmanager
+def start_worker(kind: str) -> Iterator[RunningWorkers]:
+    """Start a worker, and yield it once it waits in its first job."""
+    command = [*RUNJOBS, *KINDS[kind].worker_options]
+    db_settings = json.loads(os.environ["BENCHMARK_DATABASE"])
+    path = {"PYTHONPATH": os.environ["PYTHONPATH"]}
+    with run_workers(command, db_settings, extra_env=path) as running:
+        running.wait_for(lambda: running.records.processes == 1)
+        yield running
+
+
+def get_figures(first: "Reading", last: "Reading", jobs: float) -> list[float]:
+    """Return the figures of measure() for the jobs between two readings."""
     pairs = zip(first.counters, last.counters, strict=True)
     costs = [(end - start).total() / jobs for start, end in pairs]
     return [jobs / (last.time - first.time), *costs]
 
 
 def dispatch_backlog(kind: str, count: int) -> None:
-    """Empty all tables, and dispatch `count` jobs or steps."""
-    call_command("flush", interactive=False, verbosity=0)
+    """Dispatch `count` jobs or steps."""
     task = getattr(tasks, KINDS[kind].task)
-    if kind != "empty":
-        Row.objects.bulk_create(Row(pk=number) for number in range(count))
     if kind == "key":
         task = task.using(concurrency="key")
     elif kind == "rate":
         rate = leasequeue.Rate("api", RATE_LIMIT, per=RATE_PERIOD_SECONDS)
         task = task.using(rate=rate)
-    specs = [task.spec(count)] if kind == "step" else map(task.spec, range(count))
+    by_customer = [
+        task.using(**get_own_options(KINDS[kind], customer))
+        for customer in range(KINDS[kind].customers)
+    ]
+    numbers = [count] if kind == "step" else range(count)
+    specs = [by_customer[n % len(by_customer)].spec(n) for n in numbers]
     Job.objects.dispatch_many(leasequeue.chain(*specs) if kind == "chain" else specs)
     for model in apps.get_models():
         if model._base_manager.exists():
             state.analyze(model._meta.db_table)
+
+
+def get_own_options(kind: Kind, customer: int) -> dict[str, Any]:
+    """Return the dispatch options that set one customer's jobs apart."""
+    name = f"customer-{customer}"
+    rate = (1, DAY_SECONDS) if kind.is_throttled else (RATE_LIMIT, RATE_PERIOD_SECONDS)
+    values = {"priority": customer - 100, "rate": leasequeue.Rate(name, *rate)}
+    return {option: values.get(option, name) for option in kind.own_options}
 
 
 def wait_for_jobs(running: RunningWorkers, count: int, seconds: float) -> None:
