@@ -401,7 +401,9 @@ class StepRunner:
     def _try_to_save(self) -> WaitGenerator:
         """Store the loops and errors for the next run. A failure doesn't change the outcome."""
         try:
-            yield from with_timeout(self._save(), _FINAL_SAVE_SECONDS, self._has_time)
+            yield from with_timeout(
+                self._save(), _FINAL_SAVE_SECONDS, self._can_wait_longer
+            )
         except JobRunAborted:
             pass  # The lost lease is logged with the outcome.
         except Exception as error:
@@ -412,10 +414,17 @@ class StepRunner:
             )
             log_job_message(logger.warning, self.job, text, type(error).__name__)
 
-    def _has_time(self) -> bool:
-        """Return whether the run can wait without delaying a shutdown or reaching its timeout."""
-        remaining = (self.context.deadline or inf) - clock.now()
-        return remaining > _FINAL_SAVE_SECONDS and not self.context.stopping
+    def _can_wait_longer(self) -> bool:
+        """Return whether the run can wait without delaying a shutdown or reaching its timeout.
+
+        The task may have left a lock behind, which is released only after this wait. So an
+        open transaction ends the wait too, and so does a lease that can't be renewed.
+        """
+        context, connection = self.context, self.context.connection
+        if connection is not None and _is_in_transaction(connection):
+            return False
+        has_time = (context.deadline or inf) - clock.now() > _FINAL_SAVE_SECONDS
+        return has_time and self.job.has_valid_lease and not context.stopping
 
 
 def _raise_if_error(outcome: BaseException | bool) -> bool:

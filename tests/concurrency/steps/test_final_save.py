@@ -2,8 +2,10 @@
 
 import threading
 from contextlib import contextmanager
+from math import inf
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django.db.models import F
 
@@ -60,7 +62,7 @@ class Billing:
 
     def fail_and_wait_too_long(self):
         """Let the attempt fail, and return once its run has outlasted the short wait."""
-        with paused(runner.StepRunner, "_has_time", after=True) as pause:
+        with paused(runner.StepRunner, "_can_wait_longer", after=True) as pause:
             self.may_fail.set()
             pause.wait()
 
@@ -162,3 +164,36 @@ def test_lost_lease_ends_the_wait(billing, caplog):
         billing.context.lose("it could not be renewed in time")
         eventually(lambda: billing.job.thread_id is None)
     assert WARNING not in caplog.text
+
+
+def test_lease_that_was_not_renewed_ends_the_wait(billing):
+    """On SQLite, such a lease doesn't count as lost while the database is locked."""
+    with locked_job():
+        billing.fail_and_wait_too_long()
+        billing.job.renewed_at = -inf
+        eventually(lambda: billing.job.thread_id is None)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_run_does_not_wait_for_its_own_transaction(monkeypatch, caplog, is_async):
+    def lock_job_and_fail(item):
+        if item:
+            transaction.set_autocommit(False)
+            Job.objects.update(priority=F("priority"))
+            raise ValueError
+
+    def visit(context):
+        for item in context.each("items", range(2)):
+            lock_job_and_fail(item)
+
+    async def avisit(context):
+        async for item in context.aeach("items", range(2)):
+            await sync_to_async(lock_job_and_fail)(item)
+
+    monkeypatch.setattr(runner, "_FINAL_SAVE_SECONDS", 0.05)
+    working = ExecutorHarness()
+    with temporary_task(avisit if is_async else visit, takes_context=True) as task:
+        task.dispatch()
+        assert working.wait_for_outcome(*working.start_all()) == "failed"
+        working.executor.close(DEADLINE, 0)
+    assert WARNING in caplog.text
