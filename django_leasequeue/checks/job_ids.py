@@ -66,14 +66,18 @@ def check_job_ids(alias: str) -> Iterator[CheckMessage]:
             for name in (Dependency._meta.db_table, Step._meta.db_table)
             if name in tables
         ]
-        yield make_check_message(
-            "W131",
+        text = (
             f"New jobs in database {alias!r} will take over rows of old jobs in "
             f"{', '.join(tables)}: these name ids up to {highest}, but the next id is "
             f"{next_id}. The job table may have been truncated, or left out of a dump. "
-            "Run the following SQL before the next dispatch.",
-            "\n".join(f"{sql};" for sql in statements),
         )
+        if next_id > 1:
+            text += (
+                "Jobs that were dispatched since then may already have such rows, so "
+                "remove those jobs and dispatch them again after this repair. "
+            )
+        text += "Run the following SQL before the next dispatch."
+        yield make_check_message("W131", text, ";\n".join(statements) + ";")
 
 
 def _get_highest(model: type[Model], column: str, alias: str) -> int:

@@ -137,6 +137,17 @@ def test_hint_keeps_a_new_job_from_using_the_steps_of_an_old_one(refund):
     assert approve(second) == "account of second"
 
 
+def test_job_that_has_taken_over_steps_is_mended_as_the_message_says(refund):
+    approve(refund("first"))
+    approve(refund("second"))
+    truncate_jobs()
+    refund("third")
+    [warning] = check()
+    Job.objects.all().remove()
+    execute(warning.hint)
+    assert approve(refund("third")) == "account of third"
+
+
 def test_each_column_is_checked(busy_queue):
     for model, column in JOB_ID_COLUMNS:
         with transaction.atomic():
@@ -168,7 +179,7 @@ def test_hint_spares_the_rows_of_new_jobs(busy_queue, refund):
     truncate_jobs()
     kept = refund("second")
     [warning] = check()
-    assert "the next id is 2." in warning.msg
+    assert "the next id is 2." in warning.msg and "remove those jobs" in warning.msg
     execute(warning.hint)
     assert check() == [] and not Dependency.objects.exists()
     assert set(Step.objects.values_list("job_id", flat=True)) == {kept.pk}
