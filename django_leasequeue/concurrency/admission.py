@@ -232,7 +232,10 @@ class LimitEnforcer:
     def _load_rivals(
         self, jobs: list[db.ClaimedJobRow], single_key_jobs: list[db.ClaimedJobRow]
     ) -> None:
-        """Read the rivals of `jobs`. Only recovered jobs and waiting lines make this query."""
+        """Read the rivals of `jobs`.
+
+        Without recovered jobs and waiting lines, this takes no query.
+        """
         states, ids = self._locked_slots_by_key, set(self._recovered_job_ids)
         # The waiting lines themselves keep the other jobs in order.
         limits = {job.concurrency_key: job.concurrency_limit for job in single_key_jobs}

@@ -1,8 +1,8 @@
 """Find the jobs that compete for a concurrency slot from outside the lane being claimed.
 
 Suspects and the jobs in a key's waiting line take longer to reach a freed slot than other
-jobs, and would lose every race. Any recovered job loses to a claim that had already read
-its lane. So a claim leaves a slot for each rival that is earlier.
+jobs, and would lose every race. A claim also misses any job that is recovered after the
+claim has read its lane. So a claim leaves a slot for each rival that is earlier.
 
 Jobs only yield to earlier jobs, so they can't deadlock. They only yield to jobs that the
 same worker may run, so a queue without a worker holds up no other queue.

@@ -232,7 +232,7 @@ def _create_anonymous_file() -> int:
         with tempfile.TemporaryFile() as file:
             return os.dup(file.fileno())
     except OSError:
-        # In a read-only container, only this directory is writable. It is the second
+        # In a read-only container, only /dev/shm is writable. It is the second
         # choice because it is small, and writing to a mapped file crashes when it is full.
         if not os.access("/dev/shm", os.W_OK):
             raise

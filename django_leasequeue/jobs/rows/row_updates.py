@@ -203,7 +203,7 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
 def _build_recovery_columns(queue: str) -> JobColumns:
     """Return the columns that count a recovery, and make the job a suspect after ISOLATE_AFTER.
 
-    A suspect stays one, even if the worker that marked it had a lower setting.
+    `suspect` is never cleared, since another worker or queue may have a lower setting.
     """
     must_isolate = When(recoveries__gte=conf.isolate_after(queue) - 1, then=1)
     # `suspect` must come first, so that MySQL reads `recoveries` before it is raised.

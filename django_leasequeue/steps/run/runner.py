@@ -369,7 +369,8 @@ class StepRunner:
         """Wait for the steps running in other threads, after the task has ended without success.
 
         No new step can start at this point. `deadline` is the `clock.now()` time at
-        which to give up, or None to wait indefinitely. Then store the loops and errors.
+        which to give up, or None to wait indefinitely. Then store the loops' positions
+        and the steps' errors.
         """
         with StallDetectionPause():
             run_generator_blocking(self._running.wait_for_other_threads(deadline))
@@ -399,7 +400,7 @@ class StepRunner:
         yield from self.errors.save()
 
     def _try_to_save(self) -> WaitGenerator:
-        """Store the loops and errors for the next run. A failure doesn't change the outcome."""
+        """Store the loops' positions and the steps' errors, without changing the outcome."""
         try:
             yield from with_timeout(
                 self._save(), _FINAL_SAVE_SECONDS, self._can_wait_longer
