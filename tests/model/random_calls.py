@@ -203,6 +203,8 @@ class RandomCalls:
         spec = {"name": next(self._names), "arg": self._one_of(ARGUMENTS)}
         if self._maybe_use_feature("tasks", 2, 3):
             spec["task"] = self._one_of(["fleeting", "derived"])
+        if self._maybe_use_feature("delay", 1, 3):
+            spec["task"] = "delayed"
         if self._maybe_use_feature("shares", 1, 3):
             spec["task"] = "shared"
         if self._maybe_use_feature("shares", 2, 3):
@@ -214,7 +216,7 @@ class RandomCalls:
         if self._maybe_use_feature("delay"):
             is_delay = self._maybe()
             spec |= (
-                {"delay": self._one_of(DURATIONS)}
+                {"delay": self._one_of([0, *DURATIONS])}
                 if is_delay
                 else {"run_at": self._random_time()}
             )
@@ -251,6 +253,8 @@ class RandomCalls:
                 dedup[flag] = True
         if self._maybe(1, 3):
             dedup["debounce"] = True
+        if dedup.keys() & {"debounce", "postpone"} and self._maybe():
+            dedup["max_delay"] = self._one_of(DURATIONS)
         return dedup
 
     def _random_limits(self):

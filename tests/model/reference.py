@@ -42,6 +42,8 @@ QUEUE_ISOLATE_AFTER = {"other": 2, "capped": 2, "metered": 3}
 DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
 # The task "shared" does the same for its share, which has the weight 2.
 DERIVED_SHARE_KEY, DERIVED_SHARE_WEIGHT = "share{}", 2
+# The task "delayed" has this delay.
+TASK_DELAY = 930
 # Every loop iterates over range(LOOP_LENGTH).
 LOOP_LENGTH, LOOP_BATCH_SIZE = 7, 3
 
@@ -330,7 +332,7 @@ class Model:
                 raise ExpectedError("ValueError")
 
     def _new_job(
-        self, name, task="plain", arg=0, queue="default", priority=0, delay=0, run_at=None,
+        self, name, task="plain", arg=0, queue="default", priority=0, delay=None, run_at=None,
         group=None, max_attempts=1, meta=None, timeout=None, expires=None, expires_at=None,
         dedup=None, concurrency=(), supersedes=False, rate=(), share=None,
         after=(), even_if_failed=False, after_group=None,
@@ -338,6 +340,8 @@ class Model:
         """Build a Job from dispatch options, without adding it to the queue."""
         if (after and after_group) or (even_if_failed and not after):
             raise ExpectedError("ValueError")
+        if delay is None:
+            delay = TASK_DELAY if task == "delayed" else 0
         run_at = self.now + delay if run_at is None else run_at
         expires_at = expires_at if expires is None else self.now + expires
         if task == "derived":
@@ -408,7 +412,7 @@ class Model:
 
     def _apply_duplicate(
         self, holder, new, extend=False, replace=False, postpone=False, rerun=False,
-        debounce=False, **_,
+        debounce=False, max_delay=None, **_,
     ):  # fmt: skip
         """Apply a duplicate dispatch's dedup options to the existing job; return the outcome."""
         if holder.task != new.task:
@@ -422,21 +426,25 @@ class Model:
             holder.status == "running"
             or (is_paused and (holder.redelivered or not replace))
         )
+        due_at = new.run_at
+        if max_delay:
+            waits_since = holder.claimed_at if holder.claims else holder.created_at
+            due_at = min(due_at, max(holder.run_at, waits_since + max_delay))
         if replace and holder.status == "pending" and not needs_rerun:
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
             is_too_late = self._expires_before(holder, holder.run_at)
             if debounce and holder.attempts and not holder.open_waits:
-                holder.run_at, holder.turn = max(holder.run_at, new.run_at), None
+                holder.run_at, holder.turn = max(holder.run_at, due_at), None
             elif postpone or holder.open_waits or is_too_late:
-                holder.run_at, holder.turn = new.run_at, None
+                holder.run_at, holder.turn = due_at, None
             if (holder.share, holder.share_weight) != (new.share, new.share_weight):
                 holder.turn = None
             holder.share, holder.share_weight = new.share, new.share_weight
             self._set_argument(holder, new.arg)
         if needs_rerun:
             outcome, holder.rerun, holder.superseded_by = "rerun", True, None
-            holder.next_run_at = new.run_at if debounce else None
+            holder.next_run_at = due_at if debounce else None
             if replace:
                 holder.next_arg = new.arg
         elif holder.status == "running" and holder.is_first_run:

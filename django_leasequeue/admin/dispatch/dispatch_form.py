@@ -19,6 +19,7 @@ from django_leasequeue.tasks.job_spec import clean_start_time
 from django_leasequeue.tasks.manual import ManualTask
 from django_leasequeue.tasks.options import MAX_PRIORITY, MIN_PRIORITY
 from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER
+from django_leasequeue.utils.time_formats import format_seconds
 from django_leasequeue.utils.validation import check_queue_name
 
 Parameter = inspect.Parameter
@@ -82,6 +83,11 @@ class DispatchForm(forms.Form):
                 self.fields[name].help_text = _describe_default(
                     str(getattr(task.options, name))
                 )
+        if task.options.delay:
+            default = _describe_default(f"{format_seconds(task.options.delay)}s")
+            self.fields[
+                "delay"
+            ].help_text = f"{argument_fields.DURATION.hint} {default}"
 
     def _add_fields(self, parameter: Parameter) -> _Argument:
         field, extra_values = argument_fields.build_argument_field(

@@ -256,6 +256,14 @@ def test_none_and_the_empty_string_have_checkboxes(admin_client):
     ]
 
 
+def test_form_shows_and_applies_the_delay_of_the_task(admin_client):
+    with temporary_task(lambda: None, name="tests.delayed", delay=86400) as task:
+        assert "Default: 86400s" in page(admin_client, f"{DISPATCH}?task={task.name}")
+        submit(admin_client, task)
+        submit(admin_client, task, delay="0s")
+    assert (Job.objects.count(), Job.objects.due().count()) == (2, 1)
+
+
 def test_defaults_of_json_fields_are_json_and_objects_are_not_shown(admin_client):
     client, rows = mock.Mock(name=SECRET), Job.objects.all()
 

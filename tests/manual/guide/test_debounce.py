@@ -16,37 +16,36 @@ def indexed_prices(page):
 
 
 def define_task(page, option):
-    page.text = page.text.replace("debounce=True", option)
+    page.text = page.text.replace("debounce=True, max_delay=60", option)
     page.blocks()[0].run()
-    return page.shop.tasks.update_index.using(delay=10)
+    return page.shop.tasks.update_index
 
 
 def test_only_the_last_price_is_indexed(page):
     page.run()
+    run_jobs()
+    assert indexed_prices(page) == []
     run_jobs(through=10)
     assert indexed_prices(page) == ["4.80"]
 
 
-def test_dispatch_without_a_delay_removes_a_deleted_product_at_once(page):
-    define_task(page, "debounce=True").dispatch("TEA-8")
+def test_deleted_product_is_removed(page):
+    task = define_task(page, "debounce=True")
+    task.dispatch("TEA-8")
     page.shop.models.Product.objects.get(pk=8).delete()
-    page.shop.tasks.update_index.dispatch("TEA-8")
-    run_jobs()
+    task.dispatch("TEA-8")
+    run_jobs(through=10)
     page.shop.search.remove.assert_called_once_with("TEA-8")
 
 
-@pytest.mark.parametrize(
-    "option, is_postponed", [("debounce=True", True), ("rerun=True", False)]
-)
-def test_dispatch_while_the_job_waits(page, option, is_postponed):
-    task = define_task(page, option)
-    task.dispatch("TEA-7")
+def test_product_that_keeps_changing_is_indexed_once_a_minute(page):
+    page.blocks()[0].run()
     with moving_clock() as clock:
-        clock.move(4)
-        before = Job.objects.get().run_at
-        task.dispatch("TEA-7")
-        shift = (Job.objects.get().run_at - before).total_seconds()
-    assert (shift >= 4) == is_postponed
+        for _ in range(30):
+            page.shop.tasks.update_index.dispatch("TEA-7")
+            clock.move(5)
+            run_jobs()
+    assert len(indexed_prices(page)) == 2
 
 
 @pytest.mark.parametrize(
@@ -66,7 +65,7 @@ def test_dispatch_during_the_run(page, option, at_once, later):
         task.dispatch(sku)
 
     page.shop.search.update.side_effect = change_once
-    page.shop.tasks.update_index.dispatch("TEA-7")
+    task.using(delay=0).dispatch("TEA-7")
     run_jobs()
     assert indexed_prices(page) == at_once
     run_jobs(through=10)

@@ -24,6 +24,7 @@ from tests.tasks import add
 DEBOUNCE = Dedup("k", debounce=True)
 THREE_FLAGS = Dedup("k", replace=True, postpone=True, rerun=True)
 DAY = timedelta(days=1)
+BOUNDED = Dedup("k", debounce=True, max_delay=DAY)
 
 
 def dispatch(dedup=DEBOUNCE, **options):
@@ -156,3 +157,89 @@ def test_timeline_says_when_the_rerun_begins(running, delay, words):
     job, _ = dispatch(delay=delay)
     (event,) = [event for event in job.timeline() if event.kind == "rerun_asked"]
     assert words in event.words
+
+
+# --- max_delay
+
+
+@pytest.mark.server
+@pytest.mark.parametrize(
+    "rules", [{"debounce": True}, {"replace": True, "postpone": True}]
+)
+@pytest.mark.parametrize("max_delay", [2 * DAY, 2 * DAY.total_seconds()])
+def test_max_delay_counts_from_the_creation(rules, max_delay):
+    dedup = Dedup("k", max_delay=max_delay, **rules)
+    job, _ = dispatch(dedup)
+    within_limit = from_now(DAY)
+    assert dispatch(dedup, run_at=within_limit).job.run_at == within_limit
+    for options in ({"delay": 3 * DAY}, {"run_at": from_now(3 * DAY)}):
+        with transaction.atomic():
+            holder, outcome = dispatch(dedup, **options)
+        assert (outcome, holder.run_at) == ("replaced", job.created_at + 2 * DAY)
+
+
+def test_max_delay_applies_within_a_batch():
+    specs = [JobSpec(add, [n, n], dedup=BOUNDED, delay=n * DAY) for n in (0, 5, 6)]
+    Job.objects.dispatch_many(specs)
+    job = Job.objects.get()
+    assert (job.args, job.run_at) == ([6, 6], job.created_at + DAY)
+
+
+@pytest.mark.server
+def test_max_delay_of_a_rerun_counts_from_the_last_start(running):
+    Job.objects.update(created_at=DatabaseNow(-7 * DAY))
+    latest = row(running)["last_attempted_at"] + DAY
+    assert dispatch(BOUNDED, delay=2 * DAY).outcome == "rerun"
+    end_with_success(running)
+    assert row(running)["run_at"] == latest
+    assert dispatch(BOUNDED, delay=2 * DAY).job.run_at == latest
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("due_in", [-DAY, DAY])
+def test_job_beyond_its_max_delay_keeps_its_due_time(due_in):
+    """An overdue job neither overtakes others nor loses its place in a backlog."""
+    due_at = from_now(due_in)
+    dispatch(BOUNDED, run_at=due_at)
+    Job.objects.update(created_at=DatabaseNow(-7 * DAY))
+    assert dispatch(BOUNDED, delay=2 * DAY).job.run_at == due_at
+
+
+def test_job_beyond_its_max_delay_can_be_brought_forward():
+    dispatch(BOUNDED, delay=5 * DAY)
+    due_at = from_now(3 * DAY)
+    assert dispatch(BOUNDED, run_at=due_at).job.run_at == due_at
+
+
+def test_max_delay_keeps_the_backoff(running):
+    end_with_retry(running)
+    retry_at = row(running)["run_at"]
+    dedup = Dedup("k", debounce=True, max_delay=0.001)
+    assert [dispatch(dedup, delay=n * DAY).job.run_at for n in (0, 1)] == [retry_at] * 2
+
+
+def test_sleeping_job_starts_over_after_the_duplicates_delay(running):
+    record_step(running)
+    Step.objects.update(name="sleep:a", wake_at=DatabaseNow(5 * DAY))
+    end_with_snooze(running)
+    week_ago = DatabaseNow(-7 * DAY)
+    Job.objects.update(run_at=DatabaseNow(5 * DAY), last_attempted_at=week_ago)
+    due_at = from_now(2 * DAY)
+    job, _ = dispatch(BOUNDED, run_at=due_at)
+    assert (job.round, job.run_at) == (2, due_at)
+
+
+@pytest.mark.parametrize(
+    "options, error, message",
+    [
+        ({"max_delay": 5}, ValueError, "needs debounce=True"),
+        ({"max_delay": 5, "rerun": True}, ValueError, "needs debounce=True"),
+        ({"max_delay": 0, "debounce": True}, ValueError, "more than 0"),
+        ({"max_delay": -DAY, "debounce": True}, ValueError, "at least 0"),
+        ({"max_delay": "5m", "debounce": True}, TypeError, "must be seconds"),
+        ({"max_delay": True, "debounce": True}, TypeError, "must be seconds"),
+    ],
+)
+def test_invalid_max_delay(options, error, message):
+    with pytest.raises(error, match=f"max_delay.*{message}"):
+        Dedup("k", **options)
