@@ -99,15 +99,11 @@ def create_essential_thread(
     Exiting makes the failure visible. Otherwise the process would look healthy
     although, for example, it no longer stores outcomes or renews leases.
     """
-    run = make_essential(target)
-    return threading.Thread(target=run, args=args, name=name, daemon=True)
-
-
-def make_essential(target: Callable[..., None]) -> Callable[..., None]:
-    """Wrap `target` so that it runs as the worker's own code, and its error ends the worker."""
     if handlers := _failure_handlers.copy():
-        return partial(_call_and_report_error, handlers, _call_without_tracing, target)
-    return partial(call_and_exit_on_error, _call_without_tracing, target)
+        run = partial(_call_and_report_error, handlers, _call_without_tracing, target)
+    else:
+        run = partial(call_and_exit_on_error, _call_without_tracing, target)
+    return threading.Thread(target=run, args=args, name=name, daemon=True)
 
 
 def _call_and_report_error(

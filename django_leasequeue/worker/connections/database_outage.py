@@ -45,7 +45,7 @@ class DatabaseRetry:
     """Exponential backoff with jitter and rate-limited logging for failing statements.
 
     `action` describes the operation in log messages, as in "Cannot <action>". An
-    instance serves one thread at a time, and closes that thread's connection after a
+    instance belongs to one thread, and closes that thread's connection after a
     failure. Used as a context manager, it suppresses the block's exception and sets
     `retry_delay`.
     """

@@ -2,9 +2,9 @@
 
 Several threads claim jobs, store outcomes, steps, progress and run counts, and
 check for schedules and maintenance. Each needs a connection only briefly. So a thread
-inside share_connections() or set_shared_database() borrows one for each StatementTimeout
-block, and `connections[alias]` is the borrowed connection until the block ends. Such a
-block must leave no session state behind.
+inside share_connections() borrows one for each StatementTimeout block, and
+`connections[alias]` is the borrowed connection until the block ends. Such a block must
+leave no session state behind.
 
 The threads that renew leases and listen for notifications don't share their connections.
 """
@@ -167,7 +167,7 @@ def share_connections(database: str) -> Iterator[None]:
     # The project's code may have run in this thread, on import or in a receiver.
     close_connections_outside_atomic()
     stop_tracking_thread_connections()
-    with set_shared_database(database):
+    with _set_shared_database(database):
         try:
             yield
         finally:
@@ -178,11 +178,11 @@ def share_connections(database: str) -> Iterator[None]:
 
 def use_own_connection() -> AbstractContextManager[None]:
     """Suspend sharing in this thread, for the project's code, which may change its session."""
-    return set_shared_database(None)
+    return _set_shared_database(None)
 
 
 @contextmanager
-def set_shared_database(database: str | None) -> Iterator[None]:
+def _set_shared_database(database: str | None) -> Iterator[None]:
     """Make this thread borrow shared connections of `database` in the block, or none."""
     previous, _thread_state.database = _thread_state.database, database
     try:

@@ -163,13 +163,11 @@ class ChangeDetectingSleep(IdleSleep):
         # On MySQL and MariaDB, changes are detected through the server's query counter.
         # This worker has just polled, so the counter must have changed. If it hasn't, a
         # proxy may be answering instead of the server, and the counter can't be
-        # trusted. Confirm that with another poll, since a job's thread may have made the
-        # last one before the previous reading.
-        was_reliable = self._is_change_detection_reliable
+        # trusted.
         self._is_change_detection_reliable = (
             self._last_change_marker is not None and has_changed
         )
-        return has_changed or not was_reliable
+        return True
 
     def _has_database_changed(self) -> bool:
         previous = self._last_change_marker

@@ -718,8 +718,8 @@ def test_worker_threads_close_their_connections(drain_in_process, monkeypatch):
     assert opened
     assert still_open == []
     # One connection each for the two job threads, the settler, the lease keeper, the
-    # run counter, the loop, the stand-in and the command.
-    assert len({id(c) for c in opened}) <= 8
+    # run counter, the loop and the command.
+    assert len({id(c) for c in opened}) <= 7
     names = {t.name for t in threading.enumerate() if t.name.startswith("leasequeue")}
     assert names <= {
         "leasequeue-watchdog"
