@@ -42,7 +42,7 @@ def test_tour_tasks_run(manual):
     tasks.import_prices.dispatch(1, {"TEA-7": "5.00"})
     tasks.book_stock.dispatch(42)
     report = tasks.build_sales_report.dispatch().job
-    run_jobs()
+    run_jobs(through=10)
     key = str(page.shop.models.Order.objects.get().payment_key)
     page.shop.payments.charge.assert_called_once_with(9, idempotency_key=key)
     page.shop.search.update.assert_called_once()

@@ -1,7 +1,8 @@
 """Make random calls that focus on one feature, and compare the queue with the model.
 
 The calls of test_machine.py rarely give a job the several runs and rounds that long work,
-termination and isolation need, or a share the backlog that shows whether turns are fair.
+termination, isolation and a debounce need, or a share the backlog that shows whether turns
+are fair.
 """
 
 import random
@@ -62,6 +63,23 @@ def test_feature_with_two_others(features, weights, seed):
     calls = SeededCalls([*features, *rng.sample(list(FEATURES), 2)])
     with shrinking_comparison() as comparison:
         for _ in range(40):
+            comparison.step(calls.draw_call(rng, comparison.model, weights))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_constant_duplicates_of_a_debounced_job(seed):
+    rng = random.Random(seed)
+    calls = SeededCalls(["waits", "shares"])
+    weights = LONG_WORK_WEIGHTS | {"dispatch": 0, "atomic": 0, "sleep": 4}
+    with shrinking_comparison() as comparison:
+        for name in range(1, 25):
+            dedup = {"id": "a", "debounce": True, "max_delay": rng.choice([150, 930])}
+            options = rng.choice(
+                [{}, {}, {"delay": 0}, {"delay": 150}, {"share": ("s", 1)}]
+            )
+            comparison.step(
+                call("dispatch", name=name, task="delayed", dedup=dedup, **options)
+            )
             comparison.step(calls.draw_call(rng, comparison.model, weights))
 
 

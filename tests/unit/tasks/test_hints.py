@@ -73,7 +73,7 @@ def test_option_of_another_queue_names_its_equivalent(call):
 
 def test_hint_says_where_the_option_belongs():
     assert get_hint(a_task.using, countdown=3) == "Did you mean 'delay'?"
-    assert get_hint(task, countdown=3) == "Pass 'delay' to the task's using()."
+    assert get_hint(task, eta=3) == "Pass 'run_at' to the task's using()."
     assert get_hint(a_task.using, retry_on=()) == "Pass 'retry_on' to @task."
     assert get_hint(dispatch, database="") == "Pass 'database' to the task's using()."
     assert get_hint(task, max_retries=3).endswith("It includes the first run.")

@@ -76,7 +76,7 @@ def test_schedule_stores_max_delay(delayed):
     dedup = Dedup("k", debounce=True, max_delay=DAY)
     schedule = create_schedule(every(hours=1, dedup=dedup), task=delayed.name)
     stored = Schedule.objects.get(pk=schedule.pk).options["dedup"]
-    assert Dedup(**stored).max_wait == DAY
+    assert stored["max_delay"] == DAY.total_seconds()
     assert [outcome for _, outcome in Schedule.objects.all().run_now()] == ["added"]
 
 
