@@ -26,7 +26,7 @@ from django_leasequeue.models import (
     Submission,
     WaitingJob,
 )
-from django_leasequeue.models.job import Expiry
+from django_leasequeue.models.expiry import Expiry
 
 # Each of these columns begins an index, or is in a small table. Slots.holders is left
 # out, since it is JSON, and an outdated entry can only delay a job.

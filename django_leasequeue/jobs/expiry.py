@@ -32,7 +32,7 @@ from django_leasequeue.tasks.job_spec import PreparedJob
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
-    from django_leasequeue.models.job import Expiry
+    from django_leasequeue.models.expiry import Expiry
 
 # Maximum number of jobs checked per transaction.
 BATCH_SIZE = 500
