@@ -11,7 +11,7 @@ from tests.manual.guesses import assert_no_guess
 @pytest.mark.parametrize(
     ("name", "omitted", "task", "args"),
     [
-        ("guide/loops.md", ", retry_failed=True", "bill_sellers", []),
+        ("reference/steps.md", ", retry_failed=True", "bill_sellers", ["2049-01"]),
         ("reference/steps.md", " from error", "track_parcel", [42, "ann@example.com"]),
     ],
 )
