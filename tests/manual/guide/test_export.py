@@ -80,3 +80,12 @@ def test_only_its_user_sees_an_export(page, admin_client, client):
     assert "login" in client.post("/exports/").url
     client.force_login(User.objects.create_superuser("ann"))
     assert [client.get(url + end).status_code for end in ("", "file/")] == [404, 404]
+
+
+@pytest.mark.parametrize("text", ["=1+1", "+1", "-1", "@SUM(A1)", "\t=1+1"])
+def test_text_does_not_become_a_formula(page, admin_client, text):
+    page.shop.models.Order.objects.update(email=text)
+    url = admin_client.post("/exports/").url
+    run_jobs()
+    lines = admin_client.get(f"{url}file/").getvalue().decode().splitlines()
+    assert next(csv.reader(lines)) == ["42", f"'{text}", "placed"]
