@@ -3,6 +3,8 @@
 from collections import Counter
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
@@ -51,3 +53,21 @@ def test_new_plan_reaches_the_waiting_jobs_of_one_seller(page):
     page.shop.tasks.LABELS_PER_MINUTE["free"] = 5
     command.run()
     assert count_labels() == {1: 70, 2: 5}
+
+
+def test_snooze_postpones_one_job_and_has_no_event(page):
+    page.run("Stay within an API's limit")
+    job, _ = page.shop.tasks.publish_price.dispatch(7)
+    page.shop.tasks.publish_price.dispatch(8)
+    with answer_with(429, 200):
+        assert [run.word for run in run_jobs()] == ["snoozed", "succeeded"]
+    job.refresh_from_db()
+    assert {event.kind for event in job.timeline()} <= {"dispatched", "claimed", "due"}
+
+
+def test_plan_is_read_for_each_job(page):
+    page.run("A rate for each plan")
+    create_label = page.shop.tasks.create_label
+    with CaptureQueriesContext(connection) as queries:
+        Job.objects.dispatch_many([create_label.spec(1, pk) for pk in range(3)])
+    assert sum("shop_seller" in query["sql"] for query in queries) == 3

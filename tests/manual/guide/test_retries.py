@@ -50,3 +50,14 @@ def test_exceptions_that_decide(page):
         ("failed", 1),
         ("cancelled", 0),
     ]
+
+
+def test_order_is_marked_only_after_the_last_attempt(page):
+    page.run("When the last attempt fails")
+    page.shop.shipping.create_label.side_effect = OSError
+    orders = page.shop.models.Order.objects
+    page.shop.tasks.ship_order.dispatch(order_id=42)
+    run_jobs()
+    assert orders.get().status == "placed"
+    run_jobs(through=3600, raises=False)
+    assert orders.get().status == "failed"

@@ -1,8 +1,11 @@
 """Run the example tests in docs/guide/testing.md."""
 
 import unittest
+from contextlib import nullcontext
 
 import pytest
+
+from django_leasequeue.testing import moving_clock, run_jobs
 
 
 @pytest.fixture
@@ -32,3 +35,11 @@ def test_a_direct_call_gets_no_context(page):
     page.run()
     with pytest.raises(TypeError, match="missing 1 required"):
         page.shop.tasks.ship_order(42)
+
+
+@pytest.mark.parametrize(("clock", "count"), [(nullcontext, 0), (moving_clock, 1)])
+def test_times_add_up_only_on_a_moving_clock(page, clock, count):
+    page.run()
+    with clock():
+        page.shop.tasks.ship_order.using(delay=900).dispatch(42)
+        assert [len(run_jobs(through=600)) for _ in range(2)] == [0, count]
