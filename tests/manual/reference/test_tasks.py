@@ -1,11 +1,14 @@
 """Run the example in docs/reference/tasks.md, and check its forms of dispatch."""
 
+import json
+
 import pytest
 
 from django_leasequeue import JobSpec
 from django_leasequeue.exceptions import JobWasCancelled
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock, run_jobs
+from tests.support.job_rows import temporary_task
 
 
 @pytest.fixture
@@ -34,3 +37,20 @@ def test_the_expiry_includes_the_delay(sum_revenue):
     with pytest.raises(JobWasCancelled) as raised:
         job.wait(timeout=1)
     assert raised.value.reason == "expired"
+
+
+@pytest.mark.parametrize(("character", "size"), [("a", 1), ("ä", 6), ("😀", 12)])
+def test_characters_count_as_their_json_escapes(db, character, size):
+    count = (2**20 - len('[""]')) // size
+    with temporary_task(lambda value: None, name="take") as task:
+        task.dispatch(character * count)
+        with pytest.raises(ValueError, match="1,048,576 bytes"):
+            task.dispatch(character * (count + 1))
+
+
+def test_arguments_are_nested_at_most_100_levels_deep(db):
+    value = json.loads("[" * 100 + "]" * 100)
+    with temporary_task(lambda value: None, name="take") as task:
+        task.dispatch(value[0])
+        with pytest.raises(ValueError, match="100 levels"):
+            task.dispatch(value)
