@@ -1,4 +1,4 @@
-"""Decide which failed steps a retry calls again. These are the rules of docs/guide/steps.md:
+"""Decide which failed steps a retry calls again. These are the rules of docs/reference/steps.md:
 
 1. Later runs get a step's recorded result or error.
 2. A retry calls again the steps whose errors the task raises: directly, with `from`, or in
