@@ -113,6 +113,18 @@ def test_claim_resets_idle_time_and_busy_threads_stop_it(worker_class, announcem
         announcement.release()
 
 
+def test_suspects_that_wait_for_their_process_are_no_halt(announcement):
+    tasks.announce_then_wait.dispatch(announcement.path)
+    tasks.add.dispatch(1, 2)
+    Job.objects.update(suspect=1, recoveries=1)
+    with running(Supervisor, processes=1):
+        announcement.wait()
+        later = db.database_now("default") + timedelta(seconds=2)
+        at_work = Worker.objects.filter(last_seen_at__gt=later, idle_seconds=0)
+        eventually(lambda: at_work.count() == 2)
+        announcement.release()
+
+
 def test_full_async_tasks_are_reported():
     halts.wait_until_stopped.dispatch()
     job = tasks.add.dispatch(1, 2).job
