@@ -7,6 +7,7 @@ import pytest
 from django.conf import settings as django_settings
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.models import User
+from django.core.management import call_command
 from django.db import connection
 from django.urls import clear_url_caches
 
@@ -24,6 +25,17 @@ from django.urls import path
 from shop import views
 
 urlpatterns = [path("<int:batch_id>/", views.cancel_batch)]
+"""
+MAIL_TASKS = """\
+from django_leasequeue import task
+
+@task(queue="mail", max_attempts=2)
+def send_newsletter(customer_id):
+    raise OSError("No reply, although the mail was sent.")
+
+@task(queue="mail")
+def send_receipt():
+    pass
 """
 WORKER_SETTINGS = """\
 from tests.settings import *
@@ -85,18 +97,23 @@ def test_backlog_of_a_task(page):
     assert list(Job.objects.pending()) == [other]
 
 
-def test_whole_queue(page):
-    append_to_module("tasks", "from django_leasequeue import task\n")
-    append_to_module("tasks", "@task(queue='mail')\ndef send(): pass\n")
-    send = page.shop.tasks.send
-    pause, cancel_and_resume = page.blocks("A whole queue")
+def test_wrong_mailing(page):
+    append_to_module("tasks", MAIL_TASKS)
+    tasks = page.shop.tasks
+    tasks.send_newsletter.dispatch(7)
+    run_jobs()
+    pause, cancel_and_resume, list_unsent = page.blocks("A wrong mailing")
     pause.run()
-    Job.objects.dispatch_many([send.spec()] * 3)
+    Job.objects.dispatch_many([tasks.send_newsletter.spec(pk) for pk in (8, 9)])
+    tasks.send_receipt.dispatch()
     assert not run_jobs()
-    send.using(queue="default").dispatch()
     cancel_and_resume.run()
-    send.dispatch()
-    assert len(run_jobs()) == 2
+    assert len(run_jobs()) == 1
+    list_unsent.run()
+    undo = page.text.partition("too much, `")[2].partition("`")[0]
+    arguments = undo.replace("NAME", tasks.send_newsletter.name).split()
+    call_command(*arguments, "--yes", verbosity=0)
+    assert Job.objects.pending().count() == 3
 
 
 class Button:
