@@ -314,16 +314,19 @@ def test_converted_task_has_a_state_after_a_failure_or_expiry(
     assert (type(failed.result), expired.state) == (ZeroDivisionError, "REVOKED")
 
 
-def test_converted_task_expires_with_its_message(app, celery_task, convert):
+@pytest.mark.parametrize("delay", [None, timedelta(days=2)])
+def test_converted_task_expires_with_its_message(app, celery_task, convert, delay):
     celery_task(name="sync")(synchronise).delay(1).revoke()
     now, day = datetime.now(UTC), timedelta(days=1)
 
-    with convert("sync", lambda: None):
+    with convert("sync", lambda: None, delay=delay):
         expired = app.send_task("sync", expires=now - day)
+        too_late = app.send_task("sync", countdown=60, expires=30)
         valid = app.send_task("sync", expires=now + day)
         run_all()
 
-    assert (expired.state, valid.state) == ("REVOKED", "SUCCESS")
+    assert expired.state == too_late.state == "REVOKED"
+    assert valid.state == "SUCCESS"
 
 
 def test_converted_task_cannot_continue_a_canvas(celery_task, convert):
