@@ -85,9 +85,8 @@ class DispatchForm(forms.Form):
                 )
         if task.options.delay:
             default = _describe_default(f"{format_seconds(task.options.delay)}s")
-            self.fields[
-                "delay"
-            ].help_text = f"{argument_fields.DURATION.hint} {default}"
+            field = self.fields["delay"]
+            field.help_text = f"{field.help_text} {default}"
 
     def _add_fields(self, parameter: Parameter) -> _Argument:
         field, extra_values = argument_fields.build_argument_field(

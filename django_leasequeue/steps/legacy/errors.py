@@ -83,8 +83,8 @@ class RunGuesses:
             text = (
                 ": the task has caught an error of its step %r, and the worker guesses that "
                 "the next run %s call that step again. To call it again, use `raise ... from "
-                "error`. To settle the error, run a fallback step inside `except`, and raise "
-                "only after that block."
+                "error`. To prevent another call, run a fallback step inside `except`, and "
+                "raise only after that block."
             )
             verb = "should" if is_retried else "should not"
             log_job_message(logger.warning, self._steps.job, text, step, verb)
