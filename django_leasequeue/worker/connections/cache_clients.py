@@ -29,6 +29,8 @@ _ClientKey = tuple[Any, str, str]
 IdleClients = dict[_ClientKey, list[Any]]
 
 _HANDLERS: list[Any] = list(filter(None, (caches, task_backends)))
+# The attributes that hold a cache's settings. A task may change them for its tenant.
+_SETTING_NAMES = ("default_timeout", "key_func", "key_prefix", "version")
 # The job of each unfinished call in an event loop's default executor.
 _jobs_by_helper_call: dict[Future[Any], ClaimedJob | None] = {}
 
@@ -69,6 +71,7 @@ class BorrowedClients:
     def __init__(self, job: ClaimedJob, idle: IdleClients) -> None:
         self._job, self._idle = job, idle
         self._clients: dict[_ClientKey, Any] = {}
+        self._original_settings: dict[_ClientKey, dict[str, Any]] = {}
         #: The threads that use the borrowed clients.
         self.thread_ids = {threading.get_ident()}
         for handler in _HANDLERS:
@@ -79,6 +82,8 @@ class BorrowedClients:
         """Let other runs use the clients, unless this one has left a coroutine or call behind."""
         if self._clients and not self._has_unfinished_work():
             for key, client in self._clients.items():
+                for name, value in self._original_settings[key].items():
+                    setattr(client, name, value)
                 self._idle.setdefault(key, []).append(client)
 
     def _get(self, handler: Any, alias: str) -> Any:
@@ -86,10 +91,20 @@ class BorrowedClients:
         is_borrowed = threading.get_ident() in self.thread_ids
         clients = self._clients if is_borrowed else _other_thread.clients
         if key not in clients:
-            with suppress(LookupError):
-                return clients.setdefault(key, self._idle[key].pop())
-            clients[key] = handler.create_connection(alias)
+            client = self._take_or_create(key)
+            self._original_settings[key] = {
+                name: value
+                for name, value in vars(client).items()
+                if name in _SETTING_NAMES
+            }
+            clients.setdefault(key, client)
         return clients[key]
+
+    def _take_or_create(self, key: _ClientKey) -> Any:
+        with suppress(LookupError):
+            return self._idle[key].pop()
+        handler, alias, _ = key
+        return handler.create_connection(alias)
 
     def _has_unfinished_work(self) -> bool:
         tasks = get_asyncio_tasks(self._job, asyncio.get_running_loop())

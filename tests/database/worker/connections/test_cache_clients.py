@@ -98,6 +98,27 @@ def test_next_run_reuses_the_client(run, next_client, error):
     assert next_client() == 1
 
 
+@pytest.mark.parametrize("error", [None, KeyError])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("key_prefix", "acme"), ("version", 2), ("key_func", str), ("default_timeout", 1)],
+)
+def test_settings_that_a_task_changes_do_not_reach_the_next_run(
+    run, name, value, error
+):
+    seen = []
+
+    async def task():
+        seen.append((cache.number, getattr(cache, name)))
+        setattr(cache, name, value)
+        seen.append(await sync_to_async(getattr)(cache, name))
+        if error is not None:
+            raise error
+
+    run(task), run(task), run(task)
+    assert seen == [(1, getattr(cache, name)), value] * 3
+
+
 def test_client_that_only_the_event_loop_used_is_reused(run, next_client):
     async def task():
         read_cache()
