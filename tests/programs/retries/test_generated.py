@@ -60,6 +60,13 @@ def test_faults_at_all_points_together(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::20])
+@pytest.mark.parametrize("kind", [None, *FAULT_KINDS])
+def test_spellings_agree_under_faults_at_all_points(seed, kind):
+    check_spellings(seed, Fault(kind))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS[::20])
 def test_spellings_agree_under_many_faults(seed):
-    for fault in [Fault(), *map(Fault, FAULT_KINDS), *pick_faults(seed, 10)]:
+    for fault in pick_faults(seed, 10):
         check_spellings(seed, fault)
