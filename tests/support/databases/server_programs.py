@@ -155,6 +155,13 @@ def _candidate_paths(name):
         if unpacked.exists():
             paths.append(Path(unpacked.read_text().strip()))
         paths += [directory / "bin" / program for program in programs]
+    if kind == "mariadb" and not shutil.which("my_print_defaults"):
+        # mariadb-install-db needs this program, which Debian ships with the client.
+        paths = [
+            path
+            for path in paths
+            if path and (path.parents[1] / "bin" / "my_print_defaults").exists()
+        ]
     return [path for path in paths if path and path.exists()]
 
 

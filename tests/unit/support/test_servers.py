@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.databases import servers
+from tests.support.databases import server_programs, servers
 from tests.support.databases.server_programs import Program
 from tests.support.helpers import in_thread
 
@@ -27,6 +27,22 @@ def test_no_defaults_flag_is_passed_only_once(tmp_path, text, first):
         assert ("--no-defaults" in server.base_arguments()) is first
     finally:
         server.stop()
+
+
+def test_mariadb_without_its_client_package_is_not_installed(tmp_path, monkeypatch):
+    """The test command then installs the package, instead of failing to start the server."""
+    server = tmp_path / "sbin" / "mariadbd"
+    server.parent.mkdir()
+    server.write_text("#!/bin/sh\necho mariadbd Ver 99.1.0-MariaDB\n")
+    server.chmod(0o755)
+    monkeypatch.setenv("PATH", str(server.parent))
+    find = server_programs.find.__wrapped__
+    with pytest.raises(server_programs.ServerMissing, match="is not installed"):
+        find("mariadb-99.1")
+
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "my_print_defaults").touch()
+    assert find("mariadb-99.1").path == server
 
 
 @pytest.mark.parametrize(
