@@ -110,6 +110,9 @@ def test_wrong_mailing(page):
     cancel_and_resume.run()
     assert len(run_jobs()) == 1
     list_unsent.run()
+    retry_unsent = page.text.partition("never started, call\n`")[2].partition("`")[0]
+    exec(retry_unsent, page.shell)
+    assert sorted(job.args for job in Job.objects.pending()) == [[8], [9]]
     undo = page.text.partition("too much, `")[2].partition("`")[0]
     arguments = undo.replace("NAME", tasks.send_newsletter.name).split()
     call_command(*arguments, "--yes", verbosity=0)
