@@ -896,6 +896,13 @@ class Model:
         def names(limits):
             return {(limit.key, limit.per) for limit in limits}
 
+        def may_yield_to_suspect(other):
+            return not other.suspect and any(
+                names(suspect.limits) & names(other.limits)
+                and suspect.claim_order < other.claim_order
+                for suspect in self._ready_jobs([other.queue], alone=True)
+            )
+
         def may_keep_turn(other):
             causes = self._blocking_causes(other)
             if other.recoveries and causes <= {"blocked", "rate_limited"}:
@@ -903,7 +910,7 @@ class Model:
             if not other.has_rate_or_multiple_limits:
                 return False
             if not causes:
-                return job.suspect
+                return job.suspect or may_yield_to_suspect(other)
             # No slot is kept for a job that waits only for a rate.
             shares_rate = any(per for _, per in names(other.limits) & names(job.limits))
             return causes <= {"blocked", "rate_limited"} and (

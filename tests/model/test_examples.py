@@ -393,6 +393,19 @@ def test_suspect_keeps_its_slot(step):
     assert step(call("claim", token=3, queues=["default"], alone=True)) == {(1, 2)}
 
 
+def test_slot_kept_for_a_job_behind_a_suspect_is_freed_when_the_suspect_starts(step):
+    step(call("dispatch", name=1, concurrency=CONCURRENCY))
+    step(CLAIM)
+    step(call("dispatch", name=2, concurrency=[("l", 1), *CONCURRENCY]))
+    step(call("dispatch", name=3, concurrency=CONCURRENCY))
+    assert step(call("claim", token=2, queues=["default"])) == set()
+    step(call("release", token=1, how="died"))
+    step(call("dispatch", name=4, concurrency=[("l", 1)]))
+    assert step(call("claim", token=3, queues=["default"], limit=2)) == set()
+    assert step(call("claim", token=4, queues=["default"], alone=True)) == {(1, 2)}
+    assert step(call("claim", token=5, queues=["default"], limit=2)) == {(4, 1)}
+
+
 def test_job_is_isolated_after_its_queues_number_of_recoveries(step):
     step(call("dispatch", name=1, queue="other"))
     for token in (1, 2):
