@@ -43,6 +43,13 @@ requires_row_locks = pytest.mark.skipif(
 )
 
 
+@pytest.fixture(autouse=True)
+def no_driver_warning(monkeypatch, settings):
+    """Leave out W113, which psycopg2 always causes. A unit test covers that warning."""
+    if settings.USES_PSYCOPG2:
+        monkeypatch.setattr(databases, "can_listen", lambda connection: True)
+
+
 @contextmanager
 def reconnected(**options):
     """Temporarily replace the default connection with one that has these OPTIONS."""
@@ -405,7 +412,8 @@ class ExcludeOtherRouter:
 def test_options_of_secondary_alias_are_checked():
     """check_database_settings() inspects only the alias where jobs are normally stored."""
     other = connections["other"]
-    level = "serializable" if connection.vendor == "mysql" else 4
+    # 3 means REPEATABLE READ in psycopg 3, and SERIALIZABLE in psycopg2.
+    level = "serializable" if connection.vendor == "mysql" else 3
     options = {"isolation_level": level, "transaction_mode": "DEFERRED"}
     expected = "W106" if connection.features.has_select_for_update else "W103"
     with mock.patch.dict(other.settings_dict["OPTIONS"], options):
