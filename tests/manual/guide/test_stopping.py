@@ -113,6 +113,8 @@ def test_wrong_mailing(page):
     retry_unsent = page.text.partition("never started, call\n`")[2].partition("`")[0]
     exec(retry_unsent, page.shell)
     assert sorted(job.args for job in Job.objects.pending()) == [[8], [9]]
+    Job.objects.pending().cancel()
+    assert not Job.objects.pending().exists()
     undo = page.text.partition("too much, `")[2].partition("`")[0]
     arguments = undo.replace("NAME", tasks.send_newsletter.name).split()
     call_command(*arguments, "--yes", verbosity=0)
