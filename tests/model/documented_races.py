@@ -287,13 +287,10 @@ class Replay:
                 return end.value
             finally:
                 self.model, self.deferred = shared
-            before, own_jobs = deepcopy(self.model.jobs), private[0].jobs
+            before, own = deepcopy(self.model), private[0]
             yield
-            for name in before.keys() - self.model.jobs.keys():
-                own_jobs.pop(name, None)
-            for job in self.jobs:
-                if job != before.get(job.name):
-                    own_jobs[job.name] = deepcopy(job)
+            _copy_changes(before.jobs, self.model.jobs, own.jobs)
+            _copy_changes(before.pause_ends, self.model.pause_ends, own.pause_ends)
 
     def action(self, operation, real, jobs, may_skip=False, **arguments):
         """Apply a queryset method such as cancel(), allowing for the documented races.
@@ -515,6 +512,15 @@ _RESULTS_WHEN_LOCKED = {
     "progress": (DocumentedRace.WORKER_SKIPS_LOCKED, False),
     "record_step": (DocumentedRace.WORKER_SKIPS_LOCKED, "busy"),
 }
+
+
+def _copy_changes(before, after, target):
+    """Apply the differences between two dictionaries to the dictionary `target`."""
+    for key in before.keys() - after.keys():
+        target.pop(key, None)
+    for key, value in after.items():
+        if value != before.get(key):
+            target[key] = deepcopy(value)
 
 
 def _specs(dispatch):

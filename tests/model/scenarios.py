@@ -610,4 +610,13 @@ REGRESSION_SCENARIOS = {
         "supersedes-running-rerun-atomic"
     ],
     "newest_job_is_named_in_the_mark": SCENARIOS["supersedes-running-supersedes"],
+    "rolled_back_transaction_sees_a_resume": Scenario(
+        [call("pause", queue="default")],
+        atomic(
+            call("pause", queue="default"),
+            call("resume", queue="default"),
+            commit=False,
+        ),
+        call("resume", queue="default"),
+    ),
 }
