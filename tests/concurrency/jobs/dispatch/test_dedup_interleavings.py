@@ -85,6 +85,8 @@ def is_prune_discovery_query(sql):
     return re.search(r"^SELECT .* AS .now. ", sql) and "processing_until" not in sql
 
 
+# All the interleavings of a cancel can take longer than the usual timeout of a slow test.
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in a transaction"])
 @pytest.mark.parametrize(
     "scene",
