@@ -144,21 +144,20 @@ def test_isolation_level_of_atomic_task_does_not_leak(monkeypatch):
     def fail():
         raise ValueError("as asked")
 
-    def look():
-        with transaction.atomic(), connection.cursor() as cursor:
-            cursor.execute("SELECT COUNT(*) FROM tests_effect")
-            cursor.execute(
-                "SELECT trx_isolation_level FROM information_schema.innodb_trx "
-                "WHERE trx_mysql_thread_id = CONNECTION_ID()"
-            )
-            return cursor.fetchone()[0]
+    # Observe the level, because other processes can keep the innodb_trx table out of date.
+    def sees_concurrent_commit():
+        with transaction.atomic():
+            before = Effect.objects.count()
+            with in_thread(lambda: Effect.objects.create(name="concurrent")) as thread:
+                thread.result()
+            return Effect.objects.count() > before
 
     def work():
         write()
         run_atomic(fail)
-        return run(look)
+        return run(sees_concurrent_commit)
 
-    assert in_worker(work) == Succeeded('"REPEATABLE READ"')
+    assert in_worker(work) == Succeeded("false")
 
 
 def test_non_worker_thread_closes_connection_after_the_job():
