@@ -100,6 +100,24 @@ TESTS_SINCE_0_2_0 = {
         "celery/beat/test_import.py::test_output_in_the_manual",
     ],
 }
+DESELECTED_SINCE_0_3_0 = [
+    "manual/reference/test_backend.py::test_all_options_are_documented",
+    "manual/reference/test_schedules.py::test_options_table_lists_all_options",
+    # These test only the harness.
+    "manual/test_guesses.py",
+    "manual/test_pages.py",
+]
+EXCEPTIONS_SINCE_0_3_0 = [
+    # The warnings plugin, which registers this marker, is turned off.
+    ("pyproject.toml", "markers = [", 'markers = ["filterwarnings",'),
+    # For the same reason, a warning isn't raised as an error.
+    (
+        "tests/manual/reference/test_scaling.py",
+        "with pytest.raises(RuntimeWarning,",
+        "with __import__('warnings').catch_warnings(action='error'), "
+        "pytest.raises(RuntimeWarning,",
+    ),
+]
 OPERATIONS = "tests/database/test_operations_docs.py"
 TROUBLESHOOTING = "tests/manual/test_troubleshooting.py"
 # The exceptions that the first two releases share.
@@ -257,24 +275,15 @@ RELEASES = [
         "0.3.0",
         "1afe6200c17649ca748161b77d491924980edb92",
         tests=TESTS_SINCE_0_2_0,
-        deselected=[
-            "manual/reference/test_backend.py::test_all_options_are_documented",
-            "manual/reference/test_schedules.py::test_options_table_lists_all_options",
-            # These test only the harness.
-            "manual/test_guesses.py",
-            "manual/test_pages.py",
-        ],
-        exceptions=[
-            # The warnings plugin, which registers this marker, is turned off.
-            ("pyproject.toml", "markers = [", 'markers = ["filterwarnings",'),
-            # For the same reason, a warning isn't raised as an error.
-            (
-                "tests/manual/reference/test_scaling.py",
-                "with pytest.raises(RuntimeWarning,",
-                "with __import__('warnings').catch_warnings(action='error'), "
-                "pytest.raises(RuntimeWarning,",
-            ),
-        ],
+        deselected=DESELECTED_SINCE_0_3_0,
+        exceptions=EXCEPTIONS_SINCE_0_3_0,
+    ),
+    Release(
+        "0.4.0",
+        "d9d1a16a563adfe685adbedbdcfd39d396a13914",
+        tests=TESTS_SINCE_0_2_0,
+        deselected=DESELECTED_SINCE_0_3_0,
+        exceptions=EXCEPTIONS_SINCE_0_3_0,
     ),
 ]
 COMMITS = {release.name: release.commit for release in RELEASES}
