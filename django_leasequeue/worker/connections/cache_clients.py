@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,7 +13,7 @@ from django_leasequeue.private_api.framework import (
     PerThreadConnection,
     add_lazy_connections,
 )
-from django_leasequeue.worker.run.stacks import get_asyncio_tasks
+from django_leasequeue.worker.run.unfinished_work import get_jobs_with_unfinished_work
 
 try:
     from django.tasks import task_backends
@@ -31,8 +30,6 @@ IdleClients = dict[_ClientKey, list[Any]]
 _HANDLERS: list[Any] = list(filter(None, (caches, task_backends)))
 # The attributes that hold a cache's settings. A task may change them for its tenant.
 _SETTING_NAMES = ("default_timeout", "key_func", "key_prefix", "version")
-# The job of each unfinished call in an event loop's default executor.
-_jobs_by_helper_call: dict[Future[Any], ClaimedJob | None] = {}
 
 
 class _OtherThread(threading.local):
@@ -53,12 +50,6 @@ def share_cache_and_backend_clients() -> None:
     """
     for handler in _HANDLERS:
         add_lazy_connections(handler)
-
-
-def track_helper_call(call: Future[Any], job: ClaimedJob | None) -> None:
-    """Keep the job from giving back its clients while a call in another thread may use them."""
-    _jobs_by_helper_call[call] = job
-    call.add_done_callback(_jobs_by_helper_call.pop)
 
 
 class BorrowedClients:
@@ -107,7 +98,5 @@ class BorrowedClients:
         return handler.create_connection(alias)
 
     def _has_unfinished_work(self) -> bool:
-        tasks = get_asyncio_tasks(self._job, asyncio.get_running_loop())
-        return any(task is not asyncio.current_task() for task in tasks) or any(
-            job is self._job for job in _jobs_by_helper_call.copy().values()
-        )
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        return self._job in get_jobs_with_unfinished_work(loop, [task])

@@ -117,13 +117,9 @@ def get_innermost_frames(job: ClaimedJob) -> Stack:
     return [frame, *_StackCollector(job).get_main_stack(thread_id, job.event_loop)[-1:]]
 
 
-def get_asyncio_tasks(
-    job: ClaimedJob, loop: asyncio.AbstractEventLoop
-) -> Iterator[asyncio.Task[Any]]:
-    """Yield the job's unfinished asyncio tasks in an event loop."""
-    for task in asyncio.all_tasks(loop):
-        if get_job_of_context(_get_task_context(task)) is job:
-            yield task
+def get_job_of_task(task: asyncio.Task[Any]) -> ClaimedJob | None:
+    """Return the job that an asyncio task belongs to, if any."""
+    return get_job_of_context(_get_task_context(task))
 
 
 def call_in_helper_thread(job: ClaimedJob | None, call: Callable[[], T]) -> T:
@@ -219,7 +215,8 @@ class _StackCollector:
         return [
             self._get_await_chain(task.get_coro())
             for loop in self._event_loops
-            for task in get_asyncio_tasks(self._job, loop)
+            for task in asyncio.all_tasks(loop)
+            if get_job_of_task(task) is self._job
         ]
 
     def _follow_calls(self, stack: Stack) -> Stack:
