@@ -1,6 +1,5 @@
 """Access to the internals of signals, requests, routers, handlers, schema editors and asgiref."""
 
-import threading
 from collections.abc import MutableMapping
 from concurrent.futures import Executor
 from functools import partial
@@ -50,8 +49,20 @@ class _LazyConnection(SimpleLazyObject):  # type: ignore[type-arg]
             return super().__getattr__("close")(*args, **kwargs)
 
 
-class PerThreadConnection(_LazyConnection, threading.local):
-    """A lazy connection that calls its function once in each thread that uses it."""
+class UncachedConnection(_LazyConnection):
+    """A lazy connection that calls its function on every use."""
+
+    @property
+    def _wrapped(self) -> Any:
+        # _is_unevaluated() reads the stored value.
+        self.__dict__["_wrapped"] = connection = self._setupfunc()
+        return connection
+
+
+def get_used_connections(handler: Any) -> list[Any]:
+    """Return a handler's connections in this thread or task, except unused lazy ones."""
+    connections = handler.all(initialized_only=True)
+    return [one for one in connections if not _is_unevaluated(one)]
 
 
 def add_lazy_connections(handler: Any) -> None:

@@ -172,6 +172,7 @@ NAMES_BY_TEST = {
         **at(FRAMEWORK, "_wrapped _acached_user functional.empty"),
         **at(ANYWHERE, "LazyObject"),
     },
+    "test_uncached_connection_is_looked_up_on_every_use": at(FRAMEWORK, "_setupfunc"),
     "test_lazy_connections_leave_used_aliases_alone": {
         **at(FRAMEWORK, "handler._connections"),
         **at(ANYWHERE, "create_connection"),

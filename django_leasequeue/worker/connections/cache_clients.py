@@ -7,11 +7,13 @@ from functools import partial
 from typing import Any
 
 from django.core.cache import caches
+from django.core.cache.backends.memcached import BaseMemcachedCache
 
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.private_api.framework import (
-    PerThreadConnection,
+    UncachedConnection,
     add_lazy_connections,
+    get_used_connections,
 )
 from django_leasequeue.worker.run.unfinished_work import get_jobs_with_unfinished_work
 
@@ -25,19 +27,24 @@ except ImportError:  # django.tasks was added in Django 6.0.
 
 # A handler, an alias, and its settings, which a test may override while a worker runs.
 _ClientKey = tuple[Any, str, str]
-IdleClients = dict[_ClientKey, list[Any]]
 
 _HANDLERS: list[Any] = list(filter(None, (caches, task_backends)))
 # The attributes that hold a cache's settings. A task may change them for its tenant.
 _SETTING_NAMES = ("default_timeout", "key_func", "key_prefix", "version")
+# On average, the end of a run inspects at most this many asyncio tasks.
+_MAX_INSPECTED_TASKS_PER_RUN = 50
 
 
 class _OtherThread(threading.local):
     def __init__(self) -> None:
         self.clients: dict[_ClientKey, Any] = {}
+        # The run that has last used each client, and that run's settings at the time.
+        self.last_uses: dict[_ClientKey, tuple[BorrowedClients, dict[str, Any]]] = {}
 
 
 _other_thread = _OtherThread()
+# The settings that a new client has.
+_default_settings: dict[_ClientKey, dict[str, Any]] = {}
 
 
 def share_cache_and_backend_clients() -> None:
@@ -52,51 +59,118 @@ def share_cache_and_backend_clients() -> None:
         add_lazy_connections(handler)
 
 
+def close_memcached_clients() -> None:
+    """Close this thread's Memcached clients, as Django does after a request."""
+    for client in get_used_connections(caches):
+        _close_if_memcached(client)
+
+
+def _close_if_memcached(client: Any) -> bool:
+    """Close a Memcached client and return True, or return False for any other client.
+
+    Unlike Redis clients, these fail a job if the server has closed their idle socket.
+    """
+    if is_memcached := isinstance(client, BaseMemcachedCache):
+        with suppress(Exception):
+            # PyLibMCCache's own close() does nothing.
+            BaseMemcachedCache.close(client)
+    return is_memcached
+
+
+def _get_settings(client: Any) -> dict[str, Any]:
+    return {name: vars(client)[name] for name in _SETTING_NAMES if name in vars(client)}
+
+
+class ClientPool:
+    """The cache and task backend clients that the runs of one event loop can borrow."""
+
+    def __init__(self) -> None:
+        self._idle: dict[_ClientKey, list[Any]] = {}
+        self._ended_runs: list[BorrowedClients] = []
+        self._batch_size = 0
+
+    def acquire(self, key: _ClientKey) -> Any:
+        """Return an idle or new client."""
+        with suppress(LookupError):
+            return self._idle[key].pop()
+        handler, alias, _ = key
+        client = handler.create_connection(alias)
+        _default_settings[key] = _get_settings(client)
+        return client
+
+    def release(self, borrowed: "BorrowedClients") -> None:
+        """Take back the clients of an ended run, unless it has left a coroutine or call behind."""
+        self._ended_runs.append(borrowed)
+        # The search for unfinished work is slow in a busy loop, so one serves many runs.
+        if len(self._ended_runs) < self._batch_size:
+            return
+        self._batch_size = len(asyncio.all_tasks()) // _MAX_INSPECTED_TASKS_PER_RUN
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        unfinished = get_jobs_with_unfinished_work(loop, [task])
+        finished = [run for run in self._ended_runs if run.job not in unfinished]
+        self._ended_runs.clear()
+        for run in finished:
+            for key, client in run.detach().items():
+                # Even a closed Memcached client would remember that a server was down.
+                if not _close_if_memcached(client):
+                    self._idle.setdefault(key, []).append(client)
+
+
 class BorrowedClients:
     """The clients of the async run in the current context, each borrowed on first use.
 
     They serve the event loop and the run's database thread. Other threads keep their
-    own, since they work in parallel and Memcached's clients aren't thread-safe.
+    own, since they work in parallel and Memcached's clients aren't thread-safe. Those
+    clients get the run's settings, such as its `key_prefix`.
     """
 
-    def __init__(self, job: ClaimedJob, idle: IdleClients) -> None:
-        self._job, self._idle = job, idle
+    def __init__(self, job: ClaimedJob, pool: ClientPool) -> None:
+        self.job, self._pool = job, pool
         self._clients: dict[_ClientKey, Any] = {}
-        self._original_settings: dict[_ClientKey, dict[str, Any]] = {}
+        self._final_settings: dict[_ClientKey, dict[str, Any]] = {}
         #: The threads that use the borrowed clients.
         self.thread_ids = {threading.get_ident()}
         for handler in _HANDLERS:
             for alias in handler:
-                handler[alias] = PerThreadConnection(partial(self._get, handler, alias))
+                handler[alias] = UncachedConnection(partial(self._get, handler, alias))
 
     def give_back(self) -> None:
-        """Let other runs use the clients, unless this one has left a coroutine or call behind."""
-        if self._clients and not self._has_unfinished_work():
-            for key, client in self._clients.items():
-                for name, value in self._original_settings[key].items():
-                    setattr(client, name, value)
-                self._idle.setdefault(key, []).append(client)
+        """Return the clients to the pool at the end of the run."""
+        if self._clients:
+            self._pool.release(self)
+
+    def detach(self) -> dict[_ClientKey, Any]:
+        """Stop using the clients, and return them."""
+        clients = self._clients
+        # A timer, or a call in the project's own executor, may still use the cache.
+        self._final_settings = {key: _get_settings(clients[key]) for key in clients}
+        self._clients = {}
+        return clients
 
     def _get(self, handler: Any, alias: str) -> Any:
         key = handler, alias, repr(handler.settings[alias])
-        is_borrowed = threading.get_ident() in self.thread_ids
-        clients = self._clients if is_borrowed else _other_thread.clients
-        if key not in clients:
-            client = self._take_or_create(key)
-            self._original_settings[key] = {
-                name: value
-                for name, value in vars(client).items()
-                if name in _SETTING_NAMES
-            }
-            clients.setdefault(key, client)
+        if threading.get_ident() not in self.thread_ids:
+            return self._get_for_other_thread(key)
+        if key not in self._clients:
+            client = self._pool.acquire(key)
+            vars(client).update(self._get_run_settings(key))
+            self._clients.setdefault(key, client)
+        return self._clients[key]
+
+    def _get_for_other_thread(self, key: _ClientKey) -> Any:
+        clients, last_uses = _other_thread.clients, _other_thread.last_uses
+        last_run, last_settings = last_uses.get(key, (None, None))
+        is_new_run = last_run is not self
+        if key not in clients or (is_new_run and _close_if_memcached(clients[key])):
+            clients[key] = self._pool.acquire(key)
+        settings = self._get_run_settings(key)
+        # Copying on every use would undo a change that the run has made in this thread.
+        if is_new_run or settings != last_settings:
+            vars(clients[key]).update(settings)
+            last_uses[key] = self, settings
         return clients[key]
 
-    def _take_or_create(self, key: _ClientKey) -> Any:
-        with suppress(LookupError):
-            return self._idle[key].pop()
-        handler, alias, _ = key
-        return handler.create_connection(alias)
-
-    def _has_unfinished_work(self) -> bool:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        return self._job in get_jobs_with_unfinished_work(loop, [task])
+    def _get_run_settings(self, key: _ClientKey) -> dict[str, Any]:
+        if (client := self._clients.get(key)) is not None:
+            return _get_settings(client)
+        return self._final_settings.get(key, _default_settings[key])

@@ -99,7 +99,7 @@ async def arun_task(
         if not isinstance(run, RunLifecycle):
             return run
         with run:
-            clients = BorrowedClients(job, threads.idle_clients)
+            clients = BorrowedClients(job, threads.client_pool)
             if begin is not None:
                 await begin()
             outcome = await _execute_in_event_loop(run, threads, clients)

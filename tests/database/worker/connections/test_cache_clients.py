@@ -2,21 +2,25 @@
 
 import asyncio
 import itertools
+import operator
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.cache import cache, caches
 from django.core.cache.backends.locmem import LocMemCache
+from django.core.cache.backends.memcached import BaseMemcachedCache
 
 from django_leasequeue import Snooze
 from django_leasequeue.models import Job
 from django_leasequeue.signals import job_started
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.connections.connection_threads import AsyncTaskConnections
+from django_leasequeue.worker.run import unfinished_work
 from tests.support.executor import ExecutorHarness
 from tests.support.helpers import DEADLINE
 from tests.support.job_rows import temporary_task
@@ -36,6 +40,32 @@ class CountingCache(LocMemCache):
 
     def get(self, *args):
         return self.number
+
+
+class MemcachedClient:
+    """Like the real clients, this one fails on a socket that is older than the server."""
+
+    restarts = 0
+
+    def __init__(self, servers):
+        self.connected_to = None
+
+    def get(self, key, default):
+        if self.connected_to not in (None, self.restarts):
+            raise ConnectionResetError
+        self.connected_to = self.restarts
+
+    def disconnect_all(self):
+        self.connected_to = None
+
+
+class Memcached(BaseMemcachedCache):
+    def __init__(self, server, params):
+        library = SimpleNamespace(Client=MemcachedClient)
+        super().__init__(server, params, library, KeyError)
+
+    def close(self):
+        """Do nothing, like PyLibMCCache."""
 
 
 COUNTING = {"BACKEND": f"{__name__}.CountingCache"}
@@ -76,6 +106,17 @@ def next_client(run):
         return seen[0]
 
     return next_client
+
+
+@pytest.fixture
+def in_thread():
+    """Yield an async function that makes a call in a thread that all runs share."""
+    with ThreadPoolExecutor(1) as pool:
+        yield sync_to_async(operator.call, thread_sensitive=False, executor=pool)
+
+
+def make_key():
+    return cache.make_key("key")
 
 
 def read_cache():
@@ -168,6 +209,105 @@ def test_threads_do_not_borrow_a_client_for_each_run(run):
     with ThreadPoolExecutor(1) as pool:
         assert run(task, count=3) == "succeeded"
     assert seen == [1, 1, 1]
+
+
+def test_other_thread_follows_the_prefix_of_each_run(run, in_thread):
+    seen, barrier, tenants = {}, asyncio.Barrier(3), iter(["acme", "zeta", ""])
+
+    async def task():
+        keys = seen[tenant := next(tenants)] = [await in_thread(make_key)]
+        if tenant:
+            cache.key_prefix = tenant
+        for _ in range(2):
+            await barrier.wait()
+            keys.append(await in_thread(make_key))
+
+    assert run(task, count=3) == "succeeded"
+    assert seen == {
+        "acme": [":1:key", "acme:1:key", "acme:1:key"],
+        "zeta": [":1:key", "zeta:1:key", "zeta:1:key"],
+        "": [":1:key"] * 3,
+    }
+
+
+def test_other_thread_follows_a_run_from_tenant_to_tenant(run, in_thread):
+    seen = []
+
+    async def task():
+        for tenant in ("acme", "zeta"):
+            cache.key_prefix = tenant
+            seen.append(await in_thread(make_key))
+
+    run(task)
+    assert seen == ["acme:1:key", "zeta:1:key"]
+
+
+def test_prefix_set_in_another_thread_does_not_reach_the_next_run(run, in_thread):
+    seen = []
+
+    def set_prefix():
+        seen.append(make_key())
+        cache.key_prefix = "acme"
+        seen.append(make_key())
+
+    async def task():
+        await in_thread(set_prefix)
+
+    run(task), run(task)
+    assert seen == [":1:key", "acme:1:key"] * 2
+
+
+def test_callback_that_outlives_its_run_keeps_the_prefix(run):
+    seen, futures = [], []
+
+    async def first():
+        cache.key_prefix = "acme"
+        futures.append(asyncio.Future())
+        futures[0].add_done_callback(lambda _: seen.append(make_key()))
+
+    async def second():
+        cache.key_prefix = "zeta"
+        futures[0].set_result(None)
+        await asyncio.wait(futures)
+        seen.append(make_key())
+
+    run(first), run(second)
+    assert seen == ["acme:1:key", "zeta:1:key"]
+
+
+@pytest.mark.parametrize("place", ["plain task", "async task", "other thread"])
+def test_job_succeeds_after_memcached_has_restarted(in_thread, settings, place):
+    async def read():
+        await (cache.aget("key") if place == "async task" else in_thread(read_cache))
+
+    settings.CACHES = {"default": {"BACKEND": f"{__name__}.Memcached"}}
+    # A plain task's thread gets its clients when it starts.
+    working = ExecutorHarness()
+    try:
+        with temporary_task(read_cache if place == "plain task" else read) as task:
+            for _ in range(2):
+                task.dispatch()
+                assert working.wait_for_outcome(*working.start_all()) == "succeeded"
+                MemcachedClient.restarts += 1
+    finally:
+        working.executor.close(DEADLINE, 0)
+
+
+def test_busy_event_loop_is_not_searched_after_every_run(run, next_client, monkeypatch):
+    async def start_crowd():
+        crowd.extend(asyncio.create_task(proceed.wait()) for _ in range(500))
+
+    async def end_crowd():
+        proceed.set()
+        await asyncio.wait(crowd)
+
+    crowd, proceed = [], asyncio.Event()
+    inspect = Mock(wraps=unfinished_work.get_job_of_task)
+    monkeypatch.setattr(unfinished_work, "get_job_of_task", inspect)
+    run(start_crowd)
+    clients = {next_client() for _ in range(20)}
+    run(end_crowd)
+    assert (inspect.call_count, len(clients)) == (2 * 500, 10)
 
 
 def test_job_started_receivers_reuse_clients(run):
