@@ -1,5 +1,7 @@
 """Access to the internals of signals, requests, routers, handlers, schema editors and asgiref."""
 
+import os
+from asyncio import AbstractEventLoop
 from collections.abc import MutableMapping
 from concurrent.futures import Executor
 from functools import partial
@@ -94,11 +96,18 @@ def get_shared_sync_executor() -> Executor:
     return SyncToAsync.single_thread_executor
 
 
+def set_async_to_sync_loop(loop: AbstractEventLoop | None) -> None:
+    """Make this thread's async_to_sync() calls use `loop`, or new loops if it is None."""
+    SyncToAsync.threadlocal.main_event_loop = loop
+    SyncToAsync.threadlocal.main_event_loop_pid = os.getpid()
+
+
 def check_asgiref_names() -> None:
     """Raise ImproperlyConfigured if asgiref lacks a private name that workers need."""
     try:
         get_thread_sensitive_executors()
         get_shared_sync_executor()
+        vars(SyncToAsync.threadlocal)
     except AttributeError as error:
         raise ImproperlyConfigured(
             f"Workers don't support asgiref {asgiref.__version__}: {error}. They are tested "

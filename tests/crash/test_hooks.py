@@ -27,8 +27,9 @@ def worker(worker_process):
     )
 
 
-def test_shutdown_waits_for_callbacks(worker, announcement):
-    job = callback_tasks.succeed.dispatch(announcement.path).job
+@pytest.mark.parametrize("name", ["succeed", "asucceed"])
+def test_shutdown_waits_for_callbacks(worker, announcement, name):
+    job = getattr(callback_tasks, name).dispatch(announcement.path).job
     process = worker()
     assert announcement.wait() == "called"
     assert row(job)["status"] == Status.SUCCEEDED
@@ -51,11 +52,14 @@ def test_shutdown_waits_for_callbacks_only_until_its_timeout(worker, announcemen
 
 
 @pytest.mark.parametrize("mode", ["--in-process", "--processes=1"])
-def test_shutdown_ends_hanging_async_callback(worker, announcement, mode):
+@pytest.mark.parametrize(
+    "name", ["succeed_with_hanging_callback", "asucceed_with_hanging_callback"]
+)
+def test_shutdown_ends_hanging_async_callback(worker, announcement, mode, name):
     """At exit, Python would otherwise wait for the thread in which the `async def`
     callback hangs.
     """
-    callback_tasks.succeed_with_hanging_callback.dispatch(announcement.path)
+    getattr(callback_tasks, name).dispatch(announcement.path)
     process = worker("--shutdown-timeout=0", mode)
     pid = int(announcement.wait())
     process.send(signal.SIGTERM)

@@ -186,6 +186,9 @@ NAMES_BY_TEST = {
         **at(FRAMEWORK, "single_thread_executor"),
         **at("private_api/", "SyncToAsync"),
     },
+    "test_async_to_sync_uses_the_chosen_loop": at(
+        FRAMEWORK, "threadlocal main_event_loop main_event_loop_pid"
+    ),
     # asgiref_frames.py reads local variables of asgiref, which it names only in strings.
     "test_frames_of_asgiref_link_threads_and_coroutines": {},
     "test_app_registry_reports_the_stages_of_setup": at(

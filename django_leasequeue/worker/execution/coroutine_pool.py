@@ -20,7 +20,11 @@ from django_leasequeue.worker.connections.job_connections import (
 )
 from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.liveness import EventLoopWatch
+from django_leasequeue.worker.run.stacks import get_job_of_task
 from django_leasequeue.worker.threads import create_essential_thread
+
+# Seconds that unfinished async hooks get to clean up after they are cancelled at shutdown.
+_HOOK_CLEANUP_SECONDS = 0.5
 
 
 class _ConnectionClosingExecutor(ThreadPoolExecutor):
@@ -46,7 +50,7 @@ class _WebEventLoopExecutor(EventLoopExecutor, _ConnectionClosingExecutor):
 class CoroutinePool:
     """A thread with an event loop that runs up to `capacity` async jobs concurrently.
 
-    The thread is started by the first job. `run_job(run)` runs a job and must not
+    The thread is started on first use. `run_job(run)` runs a job and must not
     raise. `on_freed()` is called when a job has ended.
     """
 
@@ -71,27 +75,35 @@ class CoroutinePool:
         self._queued_runs: deque[Run] = deque()
         #: The threads in which async tasks use Django's database connections.
         self.connection_threads = DatabaseThreadPool()
+        #: The threads that send job_started. They wait for async receivers, which may need
+        #: the default executor, as for a DNS lookup. Sharing that executor would deadlock.
+        self.receiver_executor = self._executor_class()
         self._asyncio_tasks: set[asyncio.Task[None]] = set()
+
+    def get_event_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the event loop, and start its thread if necessary."""
+        with self._lock:
+            if self._event_loop is None:
+                self._event_loop = asyncio.new_event_loop()
+                self._event_loop.set_default_executor(self._executor_class())
+                self._event_loop_thread = create_essential_thread(
+                    self._run_event_loop, name="leasequeue-async"
+                )
+                self._event_loop_thread.start()
+            return self._event_loop
 
     def start(self, runs: list[Run]) -> None:
         """Queue jobs to be run, in order, as capacity becomes available."""
         with self._lock:
             self.free_capacity -= len(runs)
-        if self._event_loop is None:
-            self._event_loop = asyncio.new_event_loop()
-            self._event_loop.set_default_executor(self._executor_class())
-            self._event_loop_thread = create_essential_thread(
-                self._run_event_loop, name="leasequeue-async"
-            )
-            self._event_loop_thread.start()
         self._queued_runs.extend(runs)
         # Pass an empty Context, or every job would inherit this thread's context variables.
-        self._event_loop.call_soon_threadsafe(
+        self.get_event_loop().call_soon_threadsafe(
             self._start_queued_runs, context=Context()
         )
 
     def close(self, seconds: float) -> None:
-        """Cancel the running jobs, and stop the event loop and its thread."""
+        """Cancel the running jobs and hooks, and stop the event loop and its thread."""
         if self._event_loop is None or self._event_loop_thread is None:
             return
         asyncio.run_coroutine_threadsafe(
@@ -133,6 +145,7 @@ class CoroutinePool:
         finally:
             connections.close_all()
             self.connection_threads.close()
+            self.receiver_executor.shutdown(wait=False)
             self._event_loop.close()
 
     async def _cancel_tasks_and_stop_loop(self, seconds: float) -> None:
@@ -142,5 +155,11 @@ class CoroutinePool:
             task.cancel()
         if self._asyncio_tasks:
             await asyncio.wait(self._asyncio_tasks, timeout=seconds)
+        # A callback thread would wait forever for an async hook in a stopped loop.
+        others = {task for task in asyncio.all_tasks() if get_job_of_task(task) is None}
+        if others := others - {asyncio.current_task()}:
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others, timeout=_HOOK_CLEANUP_SECONDS)
         self._is_closed = True
         self._event_loop.stop()

@@ -9,7 +9,9 @@ Exceptions from receivers and callbacks are logged and don't affect the job.
 """
 
 import threading
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterable, Iterator, Set
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from inspect import isawaitable
@@ -25,7 +27,10 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
-from django_leasequeue.private_api.framework import has_receivers
+from django_leasequeue.private_api.framework import (
+    has_receivers,
+    set_async_to_sync_loop,
+)
 from django_leasequeue.tasks import origins, registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.tasks.values import serialization
@@ -86,13 +91,15 @@ def send_job_started(
 
 
 async def asend_job_started(
-    job: ClaimedJob, task: TaskOptions | None, using: str
+    job: ClaimedJob, task: TaskOptions | None, using: str, executor: ThreadPoolExecutor
 ) -> None:
-    """Send job_started for an `async def` task, in a separate thread."""
+    """Send job_started for an `async def` task, in a thread of `executor`."""
     has_adapter = task is not None and task.framework_adapter is not None
     if has_adapter or has_receivers(signals.job_started, Job):
         await sync_to_async(
-            _send_job_started_and_close_connections, thread_sensitive=False
+            _send_job_started_and_close_connections,
+            thread_sensitive=False,
+            executor=executor,
         )(job, task, using)
 
 
@@ -138,7 +145,7 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
     """A pool of up to `max_threads` threads, started on demand, that call callbacks.
 
     `on_done(run)` is called in one of the threads once all callbacks of a run have
-    finished.
+    finished. `get_event_loop()` returns the loop of the `async def` tasks.
     """
 
     def __init__(
@@ -146,11 +153,13 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
         max_threads: int,
         database: str,
         on_done: Callable[[Run | KilledRun], None],
+        get_event_loop: Callable[[], AbstractEventLoop],
     ) -> None:
         super().__init__("leasequeue-callbacks", self._call_callbacks)
         self._max_threads = max_threads
         self._database = database
         self._on_done = on_done
+        self._get_event_loop = get_event_loop
         self._lock = threading.Lock()
         # Runs with unfinished callbacks, including those that are waiting for a thread.
         self._runs_with_pending_callbacks: set[Run | KilledRun] = set()
@@ -224,6 +233,8 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
     def _call_callbacks(self, run: Run | KilledRun) -> None:
         ended = self._load_killed_run(run) if isinstance(run, KilledRun) else run
         if ended is not None and ended.stored_outcome is not None:
+            # An async task may share a client with its hooks, which works in one loop only.
+            set_async_to_sync_loop(self._get_event_loop() if ended.is_async else None)
             with (
                 ended.tracing_span.use_as_current()
                 if ended.tracing_span

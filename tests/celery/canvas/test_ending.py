@@ -100,7 +100,7 @@ def test_errback_of_a_kill_at_the_hard_limit_is_sent():
     job = Job.objects.claim_job(get_job(result).pk, uuid4(), "killed")
     run = RunWithTimeout(job.token, job.id, 61, 0, None)
     _, killed = TimedOutRun(run, 70).store_timeout_outcome("default")
-    threads = CallbackThreadPool(1, "default", lambda run: None)
+    threads = CallbackThreadPool(1, "default", lambda run: None, None)
     threads.put(killed)
     threads.close(DEADLINE)
     assert (type(result.result), get_echoes()) == (TimeLimitExceeded, ["errback"])

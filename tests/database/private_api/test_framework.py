@@ -135,8 +135,22 @@ def test_sync_to_async_falls_back_to_the_shared_executor(monkeypatch):
     assert thread.name.startswith("chosen")
 
 
+def test_async_to_sync_uses_the_chosen_loop():
+    async def get_loop():
+        return asyncio.get_running_loop()
+
+    def try_loop(loop):
+        framework.set_async_to_sync_loop(loop)
+        assert async_to_sync(get_loop)() is loop
+        framework.set_async_to_sync_loop(None)
+        assert async_to_sync(get_loop)() is not loop
+
+    with asyncio.Runner() as runner:
+        runner.run(asyncio.to_thread(try_loop, runner.get_loop()))
+
+
 @pytest.mark.parametrize(
-    "name", ["context_to_thread_executor", "single_thread_executor"]
+    "name", ["context_to_thread_executor", "single_thread_executor", "threadlocal"]
 )
 @pytest.mark.django_db(transaction=True)
 def test_missing_name_of_asgiref_stops_a_worker_at_its_start(name, monkeypatch):

@@ -28,6 +28,10 @@ def say_and_wait(ended):
     _announce(ended.args[0], "over")
 
 
+async def asay_and_wait(ended):
+    await asyncio.to_thread(say_and_wait, ended)
+
+
 async def announce_and_hang(ended):
     """Announce the process id and wait forever."""
     _announce(ended.args[0], os.getpid())
@@ -54,6 +58,16 @@ def succeed(path):
 @task(on_success=announce_and_hang)
 def succeed_with_hanging_callback(path):
     """Succeed, with an on_success callback that never returns."""
+
+
+@task(on_success=asay_and_wait)
+async def asucceed(path):
+    """Like succeed(), but the task and its callback are async."""
+
+
+@task(on_success=announce_and_hang)
+async def asucceed_with_hanging_callback(path):
+    """Succeed, with an on_success callback that hangs in the tasks' event loop."""
 
 
 @task(on_success=dispatch_another)
