@@ -169,10 +169,13 @@ NAMES_BY_TEST = {
     ),
     "test_routers_follow_the_setting": at(FRAMEWORK, "router.routers"),
     "test_user_is_returned_only_once_it_is_loaded": {
-        **at(FRAMEWORK, "_wrapped _acached_user functional.empty"),
+        **at(FRAMEWORK, "_acached_user functional.empty"),
         **at(ANYWHERE, "LazyObject"),
     },
-    "test_uncached_connection_is_looked_up_on_every_use": at(FRAMEWORK, "_setupfunc"),
+    "test_uncached_connection_is_looked_up_on_every_use": {
+        **at(FRAMEWORK, "_setupfunc"),
+        **at("private_api/", "_wrapped"),
+    },
     "test_lazy_connections_leave_used_aliases_alone": {
         **at(FRAMEWORK, "handler._connections"),
         **at(ANYWHERE, "create_connection"),
