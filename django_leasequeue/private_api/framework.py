@@ -98,8 +98,12 @@ def get_shared_sync_executor() -> Executor:
 
 def set_async_to_sync_loop(loop: AbstractEventLoop | None) -> None:
     """Make this thread's async_to_sync() calls use `loop`, or new loops if it is None."""
-    SyncToAsync.threadlocal.main_event_loop = loop
-    SyncToAsync.threadlocal.main_event_loop_pid = os.getpid()
+    state = _get_asgiref_thread_state()
+    state.main_event_loop, state.main_event_loop_pid = loop, os.getpid()
+
+
+def _get_asgiref_thread_state() -> Any:
+    return SyncToAsync.threadlocal
 
 
 def check_asgiref_names() -> None:
@@ -107,7 +111,7 @@ def check_asgiref_names() -> None:
     try:
         get_thread_sensitive_executors()
         get_shared_sync_executor()
-        vars(SyncToAsync.threadlocal)
+        _get_asgiref_thread_state()
     except AttributeError as error:
         raise ImproperlyConfigured(
             f"Workers don't support asgiref {asgiref.__version__}: {error}. They are tested "
