@@ -51,7 +51,7 @@ class _LazyConnection(SimpleLazyObject):  # type: ignore[type-arg]
             return super().__getattr__("close")(*args, **kwargs)
 
 
-class UncachedConnection(_LazyConnection):
+class DynamicConnection(_LazyConnection):
     """A lazy connection that calls its function on every use."""
 
     @property

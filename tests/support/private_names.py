@@ -172,7 +172,7 @@ NAMES_BY_TEST = {
         **at(FRAMEWORK, "_acached_user functional.empty"),
         **at(ANYWHERE, "LazyObject"),
     },
-    "test_uncached_connection_is_looked_up_on_every_use": {
+    "test_dynamic_connection_is_looked_up_on_every_use": {
         **at(FRAMEWORK, "_setupfunc"),
         **at("private_api/", "_wrapped"),
     },

@@ -9,9 +9,10 @@ from typing import Any
 from django.core.cache import caches
 from django.core.cache.backends.memcached import BaseMemcachedCache
 
+from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.private_api.framework import (
-    UncachedConnection,
+    DynamicConnection,
     add_lazy_connections,
     get_used_connections,
 )
@@ -38,6 +39,7 @@ _MAX_INSPECTED_TASKS_PER_RUN = 50
 class _OtherThread(threading.local):
     def __init__(self) -> None:
         self.clients: dict[_ClientKey, Any] = {}
+        self.acquired_at: dict[_ClientKey, float] = {}
         # The run that has last used each client, and that run's settings at the time.
         self.last_uses: dict[_ClientKey, tuple[BorrowedClients, dict[str, Any]]] = {}
 
@@ -60,21 +62,18 @@ def share_cache_and_backend_clients() -> None:
 
 
 def close_memcached_clients() -> None:
-    """Close this thread's Memcached clients, as Django does after a request."""
-    for client in get_used_connections(caches):
-        _close_if_memcached(client)
+    """Close this thread's Memcached clients, as Django does after a request.
 
-
-def _close_if_memcached(client: Any) -> bool:
-    """Close a Memcached client and return True, or return False for any other client.
-
-    Unlike Redis clients, these fail a job if the server has closed their idle socket.
+    Unlike Redis clients, they would fail a job if the server has closed their idle socket.
     """
-    if is_memcached := isinstance(client, BaseMemcachedCache):
-        with suppress(Exception):
-            # PyLibMCCache's own close() does nothing.
-            BaseMemcachedCache.close(client)
-    return is_memcached
+    for client in get_used_connections(caches):
+        if isinstance(client, BaseMemcachedCache):
+            _close(client)
+
+
+def _close(client: Any) -> None:
+    with suppress(Exception):
+        client.close()
 
 
 def _get_settings(client: Any) -> dict[str, Any]:
@@ -99,9 +98,11 @@ class ClientPool:
         return client
 
     def release(self, borrowed: "BorrowedClients") -> None:
-        """Take back the clients of an ended run, unless it has left a coroutine or call behind."""
+        """Take back the clients of an ended run, unless it has left a coroutine or call behind.
+
+        The search for those is slow in a busy loop, so it waits for a batch of runs.
+        """
         self._ended_runs.append(borrowed)
-        # The search for unfinished work is slow in a busy loop, so one serves many runs.
         if len(self._ended_runs) < self._batch_size:
             return
         self._batch_size = len(asyncio.all_tasks()) // _MAX_INSPECTED_TASKS_PER_RUN
@@ -111,8 +112,11 @@ class ClientPool:
         self._ended_runs.clear()
         for run in finished:
             for key, client in run.detach().items():
-                # Even a closed Memcached client would remember that a server was down.
-                if not _close_if_memcached(client):
+                if isinstance(client, BaseMemcachedCache):
+                    # Discard the client: even after close(), pylibmc keeps its sockets,
+                    # and pymemcache avoids a server that was down.
+                    _close(client)
+                else:
                     self._idle.setdefault(key, []).append(client)
 
 
@@ -126,13 +130,14 @@ class BorrowedClients:
 
     def __init__(self, job: ClaimedJob, pool: ClientPool) -> None:
         self.job, self._pool = job, pool
+        self._began_at = clock.now()
         self._clients: dict[_ClientKey, Any] = {}
         self._final_settings: dict[_ClientKey, dict[str, Any]] = {}
         #: The threads that use the borrowed clients.
         self.thread_ids = {threading.get_ident()}
         for handler in _HANDLERS:
             for alias in handler:
-                handler[alias] = UncachedConnection(partial(self._get, handler, alias))
+                handler[alias] = DynamicConnection(partial(self._get, handler, alias))
 
     def give_back(self) -> None:
         """Return the clients to the pool at the end of the run."""
@@ -158,17 +163,20 @@ class BorrowedClients:
         return self._clients[key]
 
     def _get_for_other_thread(self, key: _ClientKey) -> Any:
-        clients, last_uses = _other_thread.clients, _other_thread.last_uses
-        last_run, last_settings = last_uses.get(key, (None, None))
-        is_new_run = last_run is not self
-        if key not in clients or (is_new_run and _close_if_memcached(clients[key])):
-            clients[key] = self._pool.acquire(key)
+        thread, client = _other_thread, _other_thread.clients.get(key)
+        is_memcached = isinstance(client, BaseMemcachedCache)
+        if is_memcached and thread.acquired_at[key] < self._began_at:
+            _close(client)
+            client = None
+        if client is None:
+            client = thread.clients[key] = self._pool.acquire(key)
+            thread.acquired_at[key] = clock.now()
         settings = self._get_run_settings(key)
         # Copying on every use would undo a change that the run has made in this thread.
-        if is_new_run or settings != last_settings:
-            vars(clients[key]).update(settings)
-            last_uses[key] = self, settings
-        return clients[key]
+        if thread.last_uses.get(key) != (self, settings):
+            vars(client).update(settings)
+            thread.last_uses[key] = self, settings
+        return client
 
     def _get_run_settings(self, key: _ClientKey) -> dict[str, Any]:
         if (client := self._clients.get(key)) is not None:

@@ -5,6 +5,7 @@ and then the task's `on_success`, `on_failure` or `on_retry` is called.
 
 job_settled and the callback are triggered at most once, in the process that stored the
 outcome. They run in separate threads, so that a slow callback doesn't delay other jobs.
+Only the coroutines among the hooks of an async job run in that job's event loop.
 Exceptions from receivers and callbacks are logged and don't affect the job.
 """
 

@@ -109,12 +109,12 @@ def test_lazy_connections_leave_used_aliases_alone():
         create.assert_called_once_with("unused")
 
 
-def test_uncached_connection_is_looked_up_on_every_use():
+def test_dynamic_connection_is_looked_up_on_every_use():
     connections = [first := mock.MagicMock()]
-    uncached = framework.UncachedConnection(lambda: connections[-1])
-    uncached.version = 1
+    dynamic = framework.DynamicConnection(lambda: connections[-1])
+    dynamic.version = 1
     connections.append({"key": 2})
-    assert (first.version, uncached.get("key"), "key" in uncached) == (1, 2, True)
+    assert (first.version, dynamic.get("key"), "key" in dynamic) == (1, 2, True)
 
 
 def test_sync_to_async_uses_the_executor_of_its_context():

@@ -64,9 +64,6 @@ class Memcached(BaseMemcachedCache):
         library = SimpleNamespace(Client=MemcachedClient)
         super().__init__(server, params, library, KeyError)
 
-    def close(self):
-        """Do nothing, like PyLibMCCache."""
-
 
 COUNTING = {"BACKEND": f"{__name__}.CountingCache"}
 
@@ -291,6 +288,19 @@ def test_job_succeeds_after_memcached_has_restarted(in_thread, settings, place):
                 MemcachedClient.restarts += 1
     finally:
         working.executor.close(DEADLINE, 0)
+
+
+def test_simultaneous_runs_share_a_threads_memcached_client(run, in_thread, settings):
+    clients, barrier = set(), asyncio.Barrier(3)
+
+    async def task():
+        for _ in range(2):
+            await barrier.wait()
+            clients.add(await in_thread(lambda: cache.get.__self__))
+
+    settings.CACHES = {"default": {"BACKEND": f"{__name__}.Memcached"}}
+    assert run(task, count=3) == "succeeded"
+    assert len(clients) == 1
 
 
 def test_busy_event_loop_is_not_searched_after_every_run(run, next_client, monkeypatch):
