@@ -35,7 +35,7 @@ from django_leasequeue.worker.liveness import (
     get_current_thread_runs,
 )
 from django_leasequeue.worker.reporting.log import log_job_message, logger
-from django_leasequeue.worker.run import transaction_renewal
+from django_leasequeue.worker.run import leftover_state, transaction_renewal
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.lifecycle import RunLifecycle
 from django_leasequeue.worker.run.outcome_rules import (
@@ -150,6 +150,7 @@ class AtomicTaskRun:
         The error comes from BEGIN, storing the outcome, COMMIT or an on_commit()
         callback.
         """
+        leftover_state.replace_process_if_spoiled(error)
         if self.context.committed is None and self._job_row_shows_commit():
             self._on_commit()
             if db.is_connection_lost(error, connections[self.using]):

@@ -1,13 +1,15 @@
-"""Keep the event loops, threads and directory that a job leaves behind from harming others."""
+"""Keep the event loops, threads, files and directory that a job leaves from harming others."""
 
 import asyncio
 import contextlib
+import errno
 import os
 import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
+from django_leasequeue.db.errors import iter_chained_errors
 from django_leasequeue.private_api.connections import has_had_errors
 from django_leasequeue.private_api.event_loops import get_running_loop_or_none
 from django_leasequeue.utils.loggers import in_worker_thread
@@ -39,8 +41,8 @@ def _has_ended(thread: threading.Thread) -> bool:
     return thread not in threading.enumerate()
 
 
-def replace_process_if_spoiled() -> None:
-    """After a task has raised, look for leftovers that would fail later jobs too."""
+def replace_process_if_spoiled(error: BaseException) -> None:
+    """After an error in a run, look for leftovers that would fail later jobs too."""
     if replace_process is None:
         return
     for connection, thread in _project_threads_by_connection.copy().items():
@@ -50,6 +52,25 @@ def replace_process_if_spoiled() -> None:
         os.getcwd()
     except OSError:
         replace_process("its working directory was deleted")
+    # Skip JobSuspended, so that a job's sleeps don't pay for the system calls.
+    if isinstance(error, Exception) and _is_out_of_descriptors(error):
+        replace_process("it has too many open files")
+
+
+def _is_out_of_descriptors(error: Exception) -> bool:
+    # Database drivers hide the error number, so try to open descriptors. One isn't
+    # enough, since a connection to SQLite needs three.
+    try:
+        with contextlib.ExitStack() as stack:
+            for _ in range(2):
+                for descriptor in os.pipe():
+                    stack.callback(os.close, descriptor)
+    except OSError as probe_error:
+        error = probe_error
+    return any(
+        isinstance(cause, OSError) and cause.errno == errno.EMFILE
+        for cause in iter_chained_errors(error)
+    )
 
 
 def _may_be_lost(connection: Any) -> bool:

@@ -83,7 +83,7 @@ class RunLifecycle:
             self.middleware.task_error = error
         if caller and caller.cancelling() and isinstance(error, asyncio.CancelledError):
             raise error
-        leftover_state.replace_process_if_spoiled()
+        leftover_state.replace_process_if_spoiled(error)
         return get_outcome_for_exception(self.job, self.task, self.context, error)
 
     def after_task(self) -> None:

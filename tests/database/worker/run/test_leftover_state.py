@@ -313,6 +313,37 @@ def test_deleted_directory_replaces_the_process(replacements, tmp_path):
     assert replacements == ["its working directory was deleted"]
 
 
+@contextlib.contextmanager
+def without_descriptors():
+    resource = pytest.importorskip("resource")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_query_without_descriptors_replaces_the_process(replacements):
+    run_in_one_thread(count, fail)
+    assert replacements == []
+    with without_descriptors():
+        run_in_one_thread(count)
+    assert replacements == ["it has too many open files"]
+
+
+def test_atomic_task_without_descriptors_replaces_the_process(replacements):
+    """The transaction can't begin, so the task isn't called."""
+
+    def work():
+        run(count, options={"atomic": True, "timeout": 250})
+
+    run_in_one_thread(count, fail)
+    with without_descriptors():
+        in_worker(work)
+    assert replacements == ["it has too many open files"]
+
+
 def test_supervised_executor_retires_its_spoiled_process(start_browser, monkeypatch):
     monkeypatch.setattr(ExecutorHarness, "is_supervised", True)
     harness = ExecutorHarness()
