@@ -22,16 +22,15 @@ Finished = TypedDict(
 )
 Ask = TypedDict("Ask", {"do": Literal["ask"], "report": int})
 Tasks = TypedDict("Tasks", {"do": Literal["tasks"], "names": list[str]})
-Ready = TypedDict(
-    "Ready", {"do": Literal["ready"], "name": str, "stacks": NotRequired[bool]}
-)
 Usage = TypedDict("Usage", {"do": Literal["usage"], "counts": Sequence[int]})
 Changed = TypedDict("Changed", {"do": Literal["changed"], "path": str})
 Retiring = TypedDict(
     "Retiring", {"do": Literal["retiring"], "after_timeout": NotRequired[bool]}
 )
-Notice = TypedDict(
-    "Notice", {"do": Literal["idle", "suspects", "terminating", "leaving", "flushed"]}
+Notice = TypedDict("Notice", {"do": Literal["idle", "suspects", "leaving", "flushed"]})
+Terminating = TypedDict(
+    "Terminating",
+    {"do": Literal["terminating"], "jobs": NotRequired[Sequence[tuple[str, int]]]},
 )
 StackReply = TypedDict(
     "StackReply", {"do": Literal["stack"], "request": int, "reply": dict[str, Any]}
@@ -39,6 +38,13 @@ StackReply = TypedDict(
 Ended = TypedDict(
     "Ended", {"do": Literal["ended"], "token": str, "id": int, "at": NotRequired[float]}
 )
+
+
+class Ready(TypedDict):
+    do: Literal["ready"]
+    name: str
+    stacks: NotRequired[bool]
+    interrupts: NotRequired[bool]
 
 
 class Began(TypedDict):
@@ -63,7 +69,9 @@ class Overdue(TypedDict):
 
 
 JobReport = Token | Claimed | Began | Overdue | Ended | Finished | StackReply
-ChildMessage = JobReport | Ask | Tasks | Ready | Usage | Changed | Retiring | Notice
+ChildMessage = (
+    JobReport | Ask | Tasks | Ready | Usage | Changed | Retiring | Terminating | Notice
+)
 
 # --- From a supervisor to its child
 
@@ -79,7 +87,8 @@ Lost = TypedDict(
 )
 Cancel = TypedDict("Cancel", {"do": Literal["cancel"], "token": str, "ids": list[int]})
 Terminate = TypedDict(
-    "Terminate", {"do": Literal["terminate"], "jobs": list[tuple[str, int]]}
+    "Terminate",
+    {"do": Literal["interrupt", "terminate"], "jobs": list[tuple[str, int]]},
 )
 StackRequest = TypedDict(
     "StackRequest", {"do": Literal["stack"], "token": str, "id": int, "request": int}

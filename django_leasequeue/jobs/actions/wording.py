@@ -83,8 +83,9 @@ CANCEL = Action(
 )
 # Shown before a user confirms cancel(terminate=True).
 TERMINATION_WARNING = gettext_noop(
-    "Terminating a running job replaces its worker process, as a deploy does. The other jobs "
-    "in that process get the shutdown timeout to finish, and are then interrupted and run "
+    "Terminating a running job replaces its worker process, as a deploy does, unless the "
+    "job is async and stops when its coroutine is cancelled. The other jobs "
+    "in a replaced process get the shutdown timeout to finish, and are then interrupted and run "
     "again. Celery tasks without acks_late, and tasks that refuse to be redelivered, fail "
     "instead."
 )

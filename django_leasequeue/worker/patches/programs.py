@@ -175,10 +175,11 @@ def set_thread_owner(job: ClaimedJob | None) -> ClaimedJob | None:
 
 
 def _get_job() -> ClaimedJob | None:
-    return current_job.get() or _get_owner(threading.current_thread())
+    return current_job.get() or get_owner(threading.current_thread())
 
 
-def _get_owner(instance: object) -> ClaimedJob | None:
+def get_owner(instance: object) -> ClaimedJob | None:
+    """Return the job for which a thread or a process pool works, if that is known."""
     reference = getattr(instance, _OWNER, None)
     return reference() if reference else None
 
@@ -200,7 +201,7 @@ def _submit_to_thread(
 
 def _submit_to_process(submit: Any, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
     # A shared pool starts its processes on demand, but they don't belong to the caller.
-    owner = _get_owner(pool)
+    owner = get_owner(pool)
     previous = current_job.set(owner)
     try:
         return _call_for_job(owner, submit, pool, *args, **kwargs)

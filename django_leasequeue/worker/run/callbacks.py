@@ -180,6 +180,7 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
             run
             for run in runs
             if run.stored_outcome
+            and not run.context.was_terminated
             and (has_signal_receivers or _has_callback(run.task, run.stored_outcome))
         ]
         if not selected:

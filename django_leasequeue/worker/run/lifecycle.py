@@ -121,10 +121,10 @@ class RunLifecycle:
 
     def discard_connections_if_unsafe(self, connections: JobConnections) -> None:
         """Keep the next job from reusing connections whose state is unknown."""
-        # A timeout or context.interrupt() may have hit the task in the middle of a statement.
+        # A timeout, an interrupt or a termination may have hit the task in a statement.
         # After an outage, the connections may point to a server that no longer accepts writes.
         was_cut_short = self.context.limit.is_exceeded or self.context.was_interrupted
-        if was_cut_short or self.context.lost_database:
+        if was_cut_short or self.context.was_terminated or self.context.lost_database:
             connections.close_connections_on_exit()
 
     def check_transactions(

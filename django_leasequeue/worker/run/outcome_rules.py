@@ -4,6 +4,8 @@ The first matching rule applies:
 
 - JobRunAborted after the lease is lost: the job is released, unless it no longer
   belongs to this worker.
+- Any exception or return value after a termination has cancelled the coroutine: the job
+  is released, as if its process had been stopped. Its cancel request then takes effect.
 - JobCancelled after cancellation was requested: the job is cancelled.
 - Any exception or return value after JobSuspended and before the timeout: the job is
   snoozed or released, as the sleep, wait, loop or sigterm.py has asked.
@@ -115,6 +117,8 @@ def get_outcome_for_return_value(
     can't be stored, the job succeeds without a result, and a warning is logged and
     recorded on the job.
     """
+    if context.was_terminated:
+        return Released(why=events.TERMINATED)
     if context.limit.is_exceeded:
         return timeout_outcome(job, task, context, None)
     if context.step_error is not None:
@@ -157,6 +161,8 @@ def get_outcome_for_exception(
     match error:
         case JobRunAborted() if context.lease_lost:
             return Released(lost=True)
+        case _ if context.was_terminated:
+            return Released(why=events.TERMINATED)
         case JobCancelled() if context.cancel_requested:
             return Cancelled()
         case _ if context.suspension is not None and not context.limit.is_exceeded:

@@ -36,6 +36,7 @@ from django_leasequeue.worker.interruption.sigterm import (
     arelease_on_sigterm,
     release_on_sigterm,
 )
+from django_leasequeue.worker.interruption.termination import wait_for_leftovers
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run import atomic, leftover_state
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
@@ -161,9 +162,13 @@ async def _execute_in_event_loop(
         # cancelling this coroutine.
         running = asyncio.create_task(_await_async_task(run, asyncio.current_task()))
         outcome = await running
+        # Wait inside the block, since the cleanup of other coroutines may make queries.
+        await wait_for_leftovers(run.job, run.context, outcome)
         if run.prepare_to_end_programs(outcome):
             await limit.aend_programs(run.job)
         run.discard_connections_if_unsafe(job_connections)
+    # The block has waited for the last sync_to_async() call, which may have left more.
+    await wait_for_leftovers(run.job, run.context, outcome)
     return run.check_transactions(outcome, job_connections)
 
 

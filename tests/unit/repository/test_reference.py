@@ -31,6 +31,8 @@ from tests.support.processes import ROOT
 WORKER_ONLY_ATTRIBUTES = {
     "on_interrupt",
     "was_interrupted",
+    "was_terminated",
+    "termination_deadline",
     "close_interruptible_block",
     "stop_state",
     "get_step_runner",

@@ -261,6 +261,7 @@ class TestTerminateJobs:
             was_killed=False,
             terminated_jobs=set(),
             unanswered_terminations=0,
+            can_interrupt_jobs=False,
         )
         child.read_messages.return_value = []
         child.get_started_jobs.return_value = started
@@ -302,6 +303,29 @@ class TestTerminateJobs:
         worker._terminate_jobs(child, {self.JOB})
         assert child.send.call_args_list[0].args[0]["do"] == "stop"
         assert slot.child is child
+
+    @pytest.mark.parametrize("reason", ["asks", "is silent", "is stopping"])
+    def test_child_that_interrupts_jobs_is_replaced_only_if_it(self, reason):
+        worker, slot, child = self.start({self.JOB}, {self.JOB})
+        child.can_interrupt_jobs = True
+        worker._call_in_main_loop = lambda action: action()
+        for _ in range(10):
+            worker._terminate_jobs(child, {self.JOB})
+            worker._handle_child_message(slot, child, {"do": "terminating", "jobs": []})
+        assert slot.child is child and not child.terminated_jobs
+
+        if reason == "asks":
+            answer = {"do": "terminating", "jobs": [[self.TOKEN.hex, 1]]}
+            worker._handle_child_message(slot, child, answer)
+        elif reason == "is silent":
+            for _ in range(4):
+                worker._terminate_jobs(child, {self.JOB})
+        else:
+            child.exit_deadline = clock.now()
+            worker._terminate_jobs(child, {self.JOB})
+        assert slot.retiring_children == [child]
+        assert child.terminated_jobs == {self.JOB}
+        assert child.kill.called is (reason == "is silent")
 
     def test_drain_polls_again_after_a_suspect_is_terminated(self):
         worker, _, child = self.start({self.JOB}, set())

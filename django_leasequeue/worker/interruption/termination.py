@@ -1,0 +1,72 @@
+"""Terminate an async run by cancelling its coroutine, which spares the process's other jobs."""
+
+import asyncio
+import threading
+from contextlib import suppress
+
+from django_leasequeue import clock
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.outcomes import Outcome, Succeeded
+from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.interruption.programs import has_running_programs
+from django_leasequeue.worker.interruption.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.patches.programs import get_owner
+from django_leasequeue.worker.run.unfinished_work import get_jobs_with_unfinished_work
+
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.02, 0.5
+# A run may start these threads, but they outlive it to serve other runs.
+_WORKER_THREAD_PREFIXES = ("leasequeue-", "asyncio_")
+
+
+def try_to_terminate(job: ClaimedJob, context: JobContext) -> bool:
+    """Have a started run's coroutine cancelled. Any thread may call this, repeatedly.
+
+    Return False if the run has no coroutine, or has used up its grace period.
+    """
+    if job.event_loop is None:
+        return False
+    if context.termination_deadline is None:
+        context.termination_deadline = clock.now() + TIMEOUT_GRACE_SECONDS
+    with suppress(RuntimeError):  # The loop may have been closed.
+        job.event_loop.call_soon_threadsafe(_cancel_task, context)
+    # If the run is over, a slow write of its outcome is no reason to end the process.
+    return job.thread_id is None or clock.now() < context.termination_deadline
+
+
+def _cancel_task(context: JobContext) -> None:
+    if context.main_task is None or context.has_ended:
+        return
+    context.was_terminated = True
+    # Otherwise a step would record the cancellation as its own error.
+    context.end()
+    # A second cancellation would cut short the task's cleanup after its timeout.
+    if not context.limit.was_interrupted:
+        context.main_task.cancel("Its job was terminated.")
+
+
+async def wait_for_leftovers(
+    job: ClaimedJob, context: JobContext, outcome: Outcome
+) -> None:
+    """Hold back the outcome of a run that is being terminated until all of its work has ended."""
+    if context.termination_deadline is None or isinstance(outcome, Succeeded):
+        return
+    seconds = _MIN_POLL_SECONDS
+    while not context.told_why:
+        # Sleep first, so that the loop starts to finalize the task's async generators.
+        await asyncio.sleep(seconds)
+        if not _has_leftovers(job):
+            return
+        seconds = min(seconds * 2, _MAX_POLL_SECONDS)
+
+
+def _has_leftovers(job: ClaimedJob) -> bool:
+    loop = asyncio.get_running_loop()
+    return (
+        job in get_jobs_with_unfinished_work(loop, [asyncio.current_task()])
+        or any(
+            get_owner(thread) is job
+            for thread in threading.enumerate()
+            if not thread.name.startswith(_WORKER_THREAD_PREFIXES)
+        )
+        or (job.has_programs and has_running_programs(job))
+    )

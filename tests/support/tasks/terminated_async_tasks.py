@@ -1,0 +1,171 @@
+"""Async test tasks that wait to be terminated, and announce their process's id at `path`."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from asgiref.sync import sync_to_async
+from django.core.cache import cache
+
+from django_leasequeue import task
+from tests.models import Effect
+from tests.support.tasks import runaway_tasks
+from tests.support.tasks.runaway_tasks import _announce
+
+SETTINGS = {"TASK_MODULES": [__name__, *runaway_tasks.SETTINGS["TASK_MODULES"]]}
+ITEMS = range(4)
+
+_gate = asyncio.Event()
+_pool = ThreadPoolExecutor(1)
+
+
+@task
+async def open_gate():
+    """Let the waiting jobs of this process continue."""
+    _gate.set()
+
+
+@task
+async def wait(path):
+    _announce(path, os.getpid())
+    await _gate.wait()
+
+
+@task(takes_context=True, max_attempts=3)
+async def call(context, name, path):
+    await globals()[name](context, path)
+
+
+def record_cleanup(context):
+    Effect.objects.create(name=str(context.job_id))
+
+
+# Functions that end when they are cancelled, and record their cleanup.
+
+
+async def clean_up(context, path):
+    try:
+        await wait(path)
+    finally:
+        await sync_to_async(record_cleanup)(context)
+
+
+async def catch_and_return(context, path):
+    with contextlib.suppress(asyncio.CancelledError):
+        await clean_up(context, path)
+
+
+async def catch_and_fail(context, path):
+    await catch_and_return(context, path)
+    raise ValueError
+
+
+async def gather(context, path):
+    await asyncio.gather(_gate.wait(), clean_up(context, path))
+
+
+async def task_group(context, path):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(context.astep("step", clean_up, context, path))
+
+
+async def async_generator(context, path):
+    async def stream():
+        try:
+            yield
+        finally:
+            await sync_to_async(record_cleanup)(context)
+
+    async for _ in stream():
+        await wait(path)
+
+
+async def short_call(context, path, in_thread=lambda f: sync_to_async(f)()):
+    cancelled = threading.Event()
+
+    def outlast_task():
+        _announce(path, os.getpid())
+        cancelled.wait()
+        record_cleanup(context)
+
+    try:
+        await in_thread(outlast_task)
+    finally:
+        cancelled.set()
+
+
+async def short_call_in_executor(context, path):
+    await short_call(context, path, asyncio.to_thread)
+
+
+# Functions whose work goes on after they are cancelled.
+
+
+async def swallow(context, path):
+    await catch_and_return(context, path)
+    await _gate.wait()
+
+
+async def block_loop(context, path):
+    runaway_tasks.sleep(path)
+
+
+async def leave_call(context, path):
+    await sync_to_async(runaway_tasks.sleep)(path)
+
+
+async def leave_call_in_executor(context, path):
+    await asyncio.to_thread(runaway_tasks.sleep, path)
+
+
+async def leave_call_in_own_pool(context, path):
+    await asyncio.wrap_future(_pool.submit(runaway_tasks.sleep, path))
+
+
+async def leave_step(context, path):
+    await context.astep("step", runaway_tasks.sleep, path)
+
+
+async def leave_thread(context, path):
+    threading.Thread(target=runaway_tasks.sleep, args=[path]).start()
+    await _gate.wait()
+
+
+async def leave_coroutine(context, path):
+    await asyncio.shield(wait(path))
+
+
+async def leave_program(context, path):
+    program = await sync_to_async(subprocess.Popen)(["sleep", "3600"])
+    _announce(path, program.pid)
+    await _gate.wait()
+
+
+# A crowd of jobs.
+
+
+async def announce_success(run):
+    await cache.aset(f"last:{run.job_id}", None)
+    _announce(run.args[0], run.job_id)
+
+
+@task(takes_context=True, on_success=announce_success)
+async def converse(context, path, stalled_item):
+    """Work through ITEMS, and stall in the step of one until the gate opens."""
+
+    async def ask(item):
+        await cache.aset(f"last:{context.job_id}", item)
+        if item == stalled_item:
+            _announce(path, os.getpid())
+            # Keep calls and reports in flight, without checking for cancellation.
+            while not _gate.is_set():
+                context.progress(await cache.aget(f"last:{context.job_id}"))
+                await asyncio.sleep(1)
+        return await cache.aget(f"last:{context.job_id}")
+
+    async for item in context.aeach("turns", ITEMS, batch_size=1):
+        assert await context.astep(f"ask:{item}", ask, item) == item
+        context.progress(item + 1, len(ITEMS))
