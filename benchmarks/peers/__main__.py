@@ -14,7 +14,8 @@ figures only within one run. The run fails if a job runs twice. The first of
     pick-up     latency from the return of a dispatch to the start of its job
 
 For limits and chains, see `python -m benchmarks.peers.limits`, and for jobs that wait for
-a web service, `python -m benchmarks.peers.waiting`.
+a web service, `python -m benchmarks.peers.waiting`. Long jobs with steps are in
+`python -m benchmarks.peers.long_jobs`.
 
 Examples:
 

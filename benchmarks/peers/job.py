@@ -1,5 +1,6 @@
 """The task bodies shared by the systems that run in a Django project."""
 
+import asyncio
 import os
 
 from asgiref.sync import sync_to_async
@@ -7,6 +8,8 @@ from django.db import connection
 
 from benchmarks.harness.record import record_run, record_start
 from benchmarks.peers.web_service import acall_web_service, call_web_service
+
+CALLS_PER_JOB, CALL_SECONDS = 12, 0.5
 
 
 def work(number: int) -> None:
@@ -45,3 +48,9 @@ def insert_row(number: int) -> None:
 
     with record_run(number):
         InsertedRow.objects.create(number=number)
+
+
+async def make_slow_call(number: int) -> None:
+    """Record a call of a long job, and wait as if for its response."""
+    record_start(number)
+    await asyncio.sleep(CALL_SECONDS)

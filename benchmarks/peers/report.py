@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from benchmarks.peers.system import load_system, version
+from benchmarks.peers.workloads import Figures
 
 COLUMNS = (
     "system",
@@ -94,3 +95,12 @@ def _median(measured: dict, key: tuple[str, str], unit: str) -> float:
 
 def _format_rate(value: float) -> str:
     return f"{value:,.0f}" if value else "-"
+
+
+def format_medians(name: str, turns: list[Figures], formats: dict[str, str]) -> str:
+    """Return a row of a table, with the median of each figure that has a format."""
+    cells = [
+        format(statistics.median(turn[unit] for turn in turns), spec)
+        for unit, spec in formats.items()
+    ]
+    return f"| {name} | {' | '.join(cells)} |"

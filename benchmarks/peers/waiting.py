@@ -11,7 +11,6 @@ See `benchmarks.peers` for what to install.
 import argparse
 import contextlib
 import re
-import statistics
 import sys
 import time
 from collections import defaultdict
@@ -23,7 +22,7 @@ from benchmarks.harness.program import create_parser, run_program
 from benchmarks.harness.workers import RUNJOBS
 from benchmarks.peers.comparison import compare
 from benchmarks.peers.measures import SystemBenchmark
-from benchmarks.peers.report import format_versions
+from benchmarks.peers.report import format_medians, format_versions
 from benchmarks.peers.server import PostgresAdmin
 from benchmarks.peers.system import WorkerCommand, load_system
 from benchmarks.peers.web_service import RESPONSE_SECONDS, running_web_service
@@ -160,7 +159,7 @@ def measure(db_settings, redis, names: list[str], options) -> None:
         bench = benches[setup.system]
         figures = bench.measure_setup(setup, options.at_once, options.seconds)
         results[name].append(figures)
-        print(format_row(name, [figures]), file=sys.stderr, flush=True)
+        print(format_medians(name, [figures], FORMATS), file=sys.stderr, flush=True)
     print(f"PostgreSQL {server.version()}, {options.turns} turns")
     print("CPU time, logins and round trips are per job.\n")
     print(f"| setup | {' | '.join(FORMATS)} | jobs/s, range |")
@@ -168,17 +167,8 @@ def measure(db_settings, redis, names: list[str], options) -> None:
     for name in selected:
         rates = [figures["jobs/s"] for figures in results[name]]
         spread = f"{min(rates):,.0f} to {max(rates):,.0f}"
-        print(f"{format_row(name, results[name])} {spread} |")
+        print(f"{format_medians(name, results[name], FORMATS)} {spread} |")
     print(f"\n{format_versions(names)}")
-
-
-def format_row(name: str, turns: list[Figures]) -> str:
-    """Return a row of the table with the median of each figure."""
-    cells = [
-        format(statistics.median(turn[unit] for turn in turns), spec)
-        for unit, spec in FORMATS.items()
-    ]
-    return f"| {name} | {' | '.join(cells)} |"
 
 
 def parse_args() -> argparse.Namespace:

@@ -153,6 +153,15 @@ def test_peers_limits_benchmark():
     settings.DATABASE != "postgres",
     reason="The other queues are compared on PostgreSQL",
 )
+def test_peers_long_jobs_benchmark():
+    table = run_benchmark("peers.long_jobs", "--only=loop|sleep", "--n=2").stdout
+    assert re.findall(r"\n\| leasequeue, (\w+) \| \d", table) == ["loop", "sleep"]
+
+
+@pytest.mark.skipif(
+    settings.DATABASE != "postgres",
+    reason="The other queues are compared on PostgreSQL",
+)
 def test_peers_waiting_benchmark():
     options = ["--only", "leasequeue, (threads$|async, pool)", "--processes", "1"]
     table = run_benchmark(

@@ -1,11 +1,12 @@
 """A DBOS worker in a Django project: `python -m benchmarks.peers.systems.dbos_worker`."""
 
+import os
 import signal
 
 import django
 from dbos import DBOS
 
-from benchmarks.peers.job import insert_row, work
+from benchmarks.peers.job import CALLS_PER_JOB, insert_row, make_slow_call, work
 from benchmarks.peers.system import database_url
 from benchmarks.peers.systems.dbos import QUEUE
 
@@ -13,9 +14,19 @@ from benchmarks.peers.systems.dbos import QUEUE
 THREADS = 8
 
 
-@DBOS.workflow(name="noop")
-def noop(number):
-    work(number)
+if "LONG_JOBS" in os.environ:
+    slow_step = DBOS.step()(make_slow_call)
+
+    @DBOS.workflow(name="noop")
+    async def noop(number):
+        for _ in range(CALLS_PER_JOB):
+            await slow_step(number)
+
+else:
+
+    @DBOS.workflow(name="noop")
+    def noop(number):
+        work(number)
 
 
 @DBOS.workflow(name="insert")
