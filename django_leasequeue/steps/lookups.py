@@ -58,13 +58,11 @@ def get_step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:
     return model._base_manager.using(rows.db).order_by()
 
 
-def filter_current_step(
-    rows: QuerySet[Job], job_id: int, round: int, kind: StepKind, stored_name: str
+def filter_current_signal(
+    rows: QuerySet[Job], job_id: int, round: int, stored_name: str
 ) -> QuerySet[Step]:
-    """Return a queryset of the job's step with this name that is valid in this round."""
-    is_current = Q(round=round)
-    if kind is StepKind.SIGNAL:
-        is_current |= UNRECEIVED_SIGNAL
+    """Return a queryset of the job's step with a signal's name that is valid in this round."""
+    is_current = Q(round=round) | UNRECEIVED_SIGNAL
     return get_step_queryset(rows).filter(is_current, job_id=job_id, name=stored_name)
 
 

@@ -7,11 +7,12 @@ and raises JobRunAborted if the lease is lost. A call can safely be repeated.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from django.db.models import Exists, F, QuerySet
+from django.db.models import Exists, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import StepRefused
@@ -24,7 +25,7 @@ from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import (
     REPEATED_WAIT_PREFIX,
     UNRECEIVED_SIGNAL,
-    filter_current_step,
+    filter_current_signal,
     get_step_queryset,
     get_stored_name,
 )
@@ -32,7 +33,10 @@ from django_leasequeue.steps.records import (
     STEP_RETRY_SECONDS,
     Record,
     check_lease,
+    clean_up_after_earlier_runs,
     delete_outdated_steps,
+    encode_json,
+    get_lease_values,
 )
 from django_leasequeue.steps.reports import remove_kind_prefix
 
@@ -40,10 +44,26 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
 
 T = TypeVar("T")
+# A write outside a transaction is void if it takes longer than this to reach the server. No
+# StatementTimeout is shorter, so a write that timed out can't overwrite a later one.
+_MAX_WRITE_DELAY = timedelta(seconds=1)
+
+
+class RecordState(NamedTuple):
+    """The values to store in a Step that has a kind. `recorded_at` defaults to now."""
+
+    kind: str
+    name: str
+    has_ended: bool
+    result: Any = None
+    details: dict[str, Any] | None = None
+    recorded_at: datetime | None = None
+    wake_at: datetime | None = None
+    signalled_at: datetime | None = None
 
 
 class StepState(NamedTuple):
-    """The columns of a loop's, sleep's or signal's Step, as of the database's time `now`."""
+    """The columns of a sleep's or signal's Step, as of the database's time `now`."""
 
     now: datetime
     recorded_at: datetime
@@ -53,15 +73,61 @@ class StepState(NamedTuple):
     ended_at: datetime | None = None
 
 
+def store_record(
+    rows: QuerySet[Job], job: ClaimedJob, state: RecordState
+) -> bool | None:
+    """Insert or update a loop, a page of its items or a sleep, usually with one statement."""
+
+    def write_alone() -> bool:
+        return _upsert(
+            rows, job, state, job.estimate_database_time() + _MAX_WRITE_DELAY
+        )
+
+    def clean_up_and_write(now: datetime) -> bool:
+        clean_up_after_earlier_runs(rows, job)
+        return _upsert(rows, job, state)
+
+    if (
+        (job.is_cleaned_up or (job.round == 1 and not job.recoveries))
+        and db.can_write_without_transaction(rows)
+        and db.retry_transient(rows.db, STEP_RETRY_SECONDS, write_alone)
+    ):
+        return True
+    if is_stored := _with_locked_job(rows, job, clean_up_and_write):
+        job.is_cleaned_up = True
+    return is_stored
+
+
+def advance_sleep(
+    rows: QuerySet[Job],
+    job: ClaimedJob,
+    stored_name: str,
+    until: timedelta | datetime,
+    details: dict[str, Any] | None = None,
+    wake_at: datetime | None = None,
+) -> StepState | None:
+    """Begin a sleep, and end it if its time has come. Pass `wake_at` if it has begun before."""
+    now = db.database_now(rows.db)
+    if wake_at is None:
+        wake_at = until if isinstance(until, datetime) else now + until
+    elif wake_at > now:
+        return StepState(now, now, wake_at=wake_at)
+    has_ended = wake_at <= now
+    state = RecordState(
+        StepKind.SLEEP, stored_name, has_ended, None, details, now, wake_at
+    )
+    step = StepState(now, now, wake_at=wake_at, ended_at=now if has_ended else None)
+    return step if store_record(rows, job, state) else None
+
+
 def advance_wait(
     rows: QuerySet[Job],
     job: ClaimedJob,
-    kind: StepKind,
     stored_name: str,
     until: timedelta | datetime,
     details: dict[str, Any] | None = None,
 ) -> StepState | None:
-    """Begin a sleep or a wait for a signal, and end it if its time or its signal has come.
+    """Begin a wait for a signal, and end it if its time or its signal has come.
 
     `until` is used only by the first call, so that later runs don't prolong the wait.
     """
@@ -82,14 +148,18 @@ def advance_wait(
         return changes
 
     def update(now: datetime) -> StepState:
-        pk, step = _read_step(rows, job, kind, stored_name, now)
+        pk, step = _read_signal(rows, job, stored_name, now)
         signal = {}
         if step.ended_at is None and stored_name.startswith(REPEATED_WAIT_PREFIX):
             signal = _take_signal(rows, job, remove_kind_prefix(stored_name))
             step = step._replace(**signal)
         if step.ended_at is None and (changes := get_changes(step)):
             step = step._replace(**changes)
-            changes |= {"kind": kind.value, "name": stored_name, "details": details}
+            changes |= {
+                "kind": StepKind.SIGNAL.value,
+                "name": stored_name,
+                "details": details,
+            }
             _write_step(rows, job, pk, step, changes | signal)
         return step
 
@@ -114,23 +184,10 @@ def advance_loop(
     position: dict[str, Any],
     details: dict[str, Any],
     has_ended: bool,
-) -> StepState | None:
+) -> bool | None:
     """Store the position of a loop."""
-
-    def update(now: datetime) -> StepState:
-        pk, step = _read_step(rows, job, StepKind.LOOP, stored_name, now)
-        step = step._replace(ended_at=(step.ended_at or now) if has_ended else None)
-        changes = {"result": position, "details": details, "ended_at": step.ended_at}
-        _write_step(
-            rows,
-            job,
-            pk,
-            step,
-            {"kind": StepKind.LOOP.value, "name": stored_name, **changes},
-        )
-        return step
-
-    return _with_locked_job(rows, job, update)
+    state = RecordState(StepKind.LOOP, stored_name, has_ended, position, details)
+    return store_record(rows, job, state)
 
 
 def replace_records(
@@ -139,7 +196,7 @@ def replace_records(
     kind: StepKind,
     columns_by_name: dict[str, dict[str, Any] | None],
 ) -> bool | None:
-    """Insert or update errors or pages of items. A record whose columns are None is deleted."""
+    """Insert or update errors or failed items. A record whose columns are None is deleted."""
 
     def replace(now: datetime) -> bool:
         existing = get_step_queryset(rows).filter(
@@ -195,20 +252,19 @@ def _filter_claimed_steps(
     return db.filter_by_ids(get_step_queryset(rows).filter(is_claimed), ids)
 
 
-def _read_step(
+def _read_signal(
     rows: QuerySet[Job],
     job: ClaimedJob,
-    kind: StepKind,
     stored_name: str,
     now: datetime,
 ) -> tuple[int | None, StepState]:
     """Return the step's primary key and state, or None and a blank state if it is new."""
-    steps = filter_current_step(rows, job.id, job.round, kind, stored_name)
+    steps = filter_current_signal(rows, job.id, job.round, stored_name)
     # An ordinary step or a timed-out wait must be found before a signal of a lower round.
     for pk, stored_kind, *columns in steps.order_by("-round").values_list(
         "pk", "kind", *StepState._fields[1:]
     ):
-        if stored_kind != kind:
+        if stored_kind != StepKind.SIGNAL:
             reason = "an ordinary step has the same name. Rename one of them"
             raise StepRefused(job.id, stored_name, reason)
         return pk, StepState(now, *columns)
@@ -227,6 +283,12 @@ def _write_step(
     # of a cluster, notices the conflict: see send_signal.py.
     if job.recoveries or changes["kind"] == StepKind.SIGNAL:
         _filter_claimed_job(rows, job).update(**RESET_CRASH_COUNTERS)
+    if pk is None:
+        delete_outdated_steps(rows, job)
+        values = {**changes, "recorded_at": step.recorded_at}
+        values["has_ended"] = values.pop("ended_at", None) is not None
+        _upsert(rows, job, RecordState(**values))
+        return
     columns = {
         **changes,
         "round": job.round,
@@ -237,10 +299,21 @@ def _write_step(
             (step.ended_at or step.recorded_at) - step.recorded_at
         ).total_seconds(),
     }
-    steps = get_step_queryset(rows)
-    if pk is None:
-        delete_outdated_steps(rows, job)
-        claimed_row = _filter_claimed_job(rows, job)
-        db.insert_from_select(steps, claimed_row, {"job": F("pk"), **columns})
-    else:
-        _filter_claimed_steps(rows, job, [pk]).update(**columns)
+    _filter_claimed_steps(rows, job, [pk]).update(**columns)
+
+
+def _upsert(
+    rows: QuerySet[Job],
+    job: ClaimedJob,
+    state: RecordState,
+    deadline: datetime | None = None,
+) -> bool:
+    """Write a record. Without a `deadline`, the caller must have locked the job's row."""
+    values = get_lease_values(job) | state._asdict()
+    values |= {name: encode_json(values[name]) for name in ("result", "details")}
+    if deadline is None:
+        # The lease was valid when the row was locked, and nobody can have taken it since.
+        values["buffer"] = -sys.maxsize
+    return db.upsert_record(
+        rows, values | {"kind": str(state.kind), "deadline": deadline}
+    )

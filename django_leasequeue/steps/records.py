@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
 from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
-from django.db.models.functions import Length
+from django.db.models.functions import Cast, Length
 
 from django_leasequeue import db
 from django_leasequeue.db.index_hints import force_index_in_writes
@@ -30,7 +30,7 @@ from django_leasequeue.jobs.leases.lease_guard import (
 )
 from django_leasequeue.jobs.rows.row_updates import RESET_CRASH_COUNTERS
 from django_leasequeue.private_api.querysets import raw_delete
-from django_leasequeue.states import StepKind
+from django_leasequeue.states import Status, StepKind
 from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL, get_step_queryset
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ PROGRESS_RETRY_SECONDS = 1.0
 # errors. The error is then raised to the caller.
 STEP_RETRY_SECONDS = 1.0
 RECORDS_PER_QUERY = 5000
-_DETAILS_FIELD = JSONTextField()
+encode_json = JSONTextField().get_prep_value
 
 
 def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
@@ -63,6 +63,36 @@ def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
     )
 
 
+def store_progress_reports(
+    rows: QuerySet[Job], texts: dict[ClaimedJob, str]
+) -> dict[ClaimedJob, bool]:
+    """Like store_progress(), for several jobs and without waiting for locked rows.
+
+    Return whether each report was stored. Leave out the jobs whose rows no longer belong to
+    their runs.
+    """
+    # A process may still hold a lost run of a job that it has claimed again.
+    latest = {
+        job.id: job for job in sorted(texts, key=lambda job: job.claim_received_at)
+    }
+    reports = [get_lease_values(job) | {"text": texts[job]} for job in latest.values()]
+    count = db.retry_transient(
+        rows.db, PROGRESS_RETRY_SECONDS, db.update_progress, rows, reports
+    )
+    if count == len(texts):
+        return dict.fromkeys(texts, True)
+    running = db.filter_by_ids(rows, latest, status=Status.RUNNING)
+    columns = running.values_list(
+        "pk", "processing_token", Cast("progress", TextField())
+    )
+    stored = {(pk, token): text for pk, token, text in columns}
+    return {
+        job: stored[job.id, job.token] == text
+        for job, text in texts.items()
+        if (job.id, job.token) in stored
+    }
+
+
 class Record(NamedTuple):
     """The columns of a Step that a run needs to skip it. `size` is the length of its result."""
 
@@ -73,6 +103,7 @@ class Record(NamedTuple):
     ended_at: datetime | None = None
     details: Any = None
     size: int | None = None
+    wake_at: datetime | None = None
 
     @property
     def place(self) -> dict[str, Any]:
@@ -205,7 +236,7 @@ def _write_step(
     with db.write_transaction(rows):
         if not _lock_job(rows, job):
             return False
-        _clean_up_after_earlier_runs(rows, job)
+        clean_up_after_earlier_runs(rows, job)
         return _insert_step(rows, job, step)
 
 
@@ -228,7 +259,7 @@ def _insert_step_beside_signal(
         is_leased = Exists(db.force_index(row_with_valid_lease(rows, job)))
         db.filter_by_ids(steps.filter(is_leased), ids).update(round=0)
         # The failed INSERT may have rolled back this cleanup.
-        _clean_up_after_earlier_runs(rows, job)
+        clean_up_after_earlier_runs(rows, job)
         return _insert_step(rows, job, step)
 
 
@@ -238,7 +269,8 @@ def _lock_job(rows: QuerySet[Job], job: ClaimedJob) -> bool:
     return bool(db.lock_available_rows(leased))
 
 
-def _clean_up_after_earlier_runs(rows: QuerySet[Job], job: ClaimedJob) -> None:
+def clean_up_after_earlier_runs(rows: QuerySet[Job], job: ClaimedJob) -> None:
+    """Reset the crash counters and delete the outdated steps. Lock the job's row first."""
     if job.recoveries:
         row_with_valid_lease(rows, job).update(**RESET_CRASH_COUNTERS)
     delete_outdated_steps(rows, job)
@@ -268,6 +300,10 @@ def _insert_step(rows: QuerySet[Job], job: ClaimedJob, step: CompletedStep) -> b
     """Insert the step with a single statement that also checks the lease and locks the
     job's row.
     """
-    lease = {"id": job.id, "token": job.token.hex, "buffer": job.safety_buffer}
-    details = _DETAILS_FIELD.get_prep_value(step.details)
-    return db.insert_step(rows, {**lease, **step._asdict(), "details": details})
+    values = {**step._asdict(), "details": encode_json(step.details)}
+    return db.insert_step(rows, get_lease_values(job) | values)
+
+
+def get_lease_values(job: ClaimedJob) -> dict[str, Any]:
+    """Return the parameters with which db/queries/steps.py checks the job's lease."""
+    return {"id": job.id, "token": job.token.hex, "buffer": job.safety_buffer}

@@ -29,7 +29,7 @@ from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.steps.lookups import (
     REPEATED_WAIT_PREFIX,
-    filter_current_step,
+    filter_current_signal,
     get_step_queryset,
     get_stored_name,
     needs_locking_read,
@@ -126,9 +126,7 @@ def _read_latest_step(
     rows: QuerySet[Job], pk: int, round: int, stored_name: str
 ) -> Step | None:
     """Return the step that holds the signal, or else the last wait for the signal."""
-    steps = _read_past_snapshot(
-        filter_current_step(rows, pk, round, StepKind.SIGNAL, stored_name)
-    )
+    steps = _read_past_snapshot(filter_current_signal(rows, pk, round, stored_name))
     if any(step.ended_at and not step.signalled_at for step in steps):
         repeated = get_step_queryset(rows).filter(
             job_id=pk, round=round, name__startswith=REPEATED_WAIT_PREFIX

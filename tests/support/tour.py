@@ -41,6 +41,7 @@ def double_in_a_step(context, number):
 
 @task(takes_context=True)
 def wait_and_loop(context):
+    context.sleep("pause", 0)
     names = context.each("names", ["early", "late"])
     return [context.wait_for(name, timeout=600) for name in names]
 

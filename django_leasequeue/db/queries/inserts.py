@@ -16,14 +16,14 @@ from typing import Any, NamedTuple, TypeVar
 from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
-from django.db.models import DEFERRED, Model, QuerySet, Value
+from django.db.models import DEFERRED, Model, QuerySet
 from django.db.models.signals import post_init, pre_init
 
-from django_leasequeue.db.index_hints import force_index, force_index_in_writes
+from django_leasequeue.db.index_hints import force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.timestamps import parse_db_datetime
 from django_leasequeue.private_api.framework import has_receivers
-from django_leasequeue.private_api.querysets import build_instances, compile_select
+from django_leasequeue.private_api.querysets import build_instances
 
 # Maximum parameters per statement. PostgreSQL's protocol counts them in 16 bits. MySQL
 # has no limit, because its driver interpolates them. SQLite's limit is read from the
@@ -416,42 +416,6 @@ def fetch_inserted_ids(cursor: CursorWrapper, count: int) -> list[int]:
 
 
 # --- Conditional inserts, and the ids of inserted rows
-
-
-def insert_from_select(
-    rows: QuerySet[Model], source: QuerySet[Model], new_row: dict[str, Any]
-) -> int:
-    """Insert a row for each row of `source`, and return how many were inserted.
-
-    This makes an insert conditional on a row of another table, in a single INSERT ...
-    SELECT.
-
-    - `source` is a queryset of the other table, filtered by primary key. Its rows are
-      locked. Rows that another session has locked are skipped, if the server supports
-      that.
-    - `new_row` maps every field except the primary key to a value, or to an expression
-      on the source row.
-    """
-    connection = connections[rows.db]
-    quote, features = connection.ops.quote_name, connection.features
-    columns, values = [], {}
-    for name, value in new_row.items():
-        field = get_field(rows.model, name)
-        columns.append(quote(get_column(rows.model, name)))
-        if not hasattr(value, "resolve_expression"):
-            value = Value(value, output_field=field)
-        values[f"new_{name}"] = value
-    queryset = force_index(source).order_by().annotate(**values).values_list(*values)
-    sql, params = compile_select(queryset)
-    lock = ""
-    if features.has_select_for_update:
-        can_skip = features.has_select_for_update_skip_locked
-        lock = " FOR UPDATE SKIP LOCKED" if can_skip else " FOR UPDATE"
-    table = quote(rows.model._meta.db_table)
-    insert = f"INSERT INTO {table} ({', '.join(columns)}) {sql}{lock}"
-    with connection.cursor() as cursor:
-        cursor.execute(insert, params)
-        return cursor.rowcount
 
 
 def bulk_insert_returns_ids(rows: QuerySet[Model]) -> bool:

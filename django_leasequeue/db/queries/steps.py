@@ -1,45 +1,137 @@
-"""Insert the record of a completed step.
+"""Write the steps, loop positions and progress of running jobs, with one statement each.
 
-A task waits for this statement after each step. It is raw SQL because the ORM would take
-longer to build it than the database takes to run it.
+Every statement first locks the job's row, and skips the job if the row is already locked or
+the lease is lost. They are raw SQL because the ORM would take longer to build them than the
+database takes to run them.
+
+The `values` of a job include its `id`, its lease `token` in hex, and the seconds of the lease
+that must remain as `buffer`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import QuerySet
 
+from django_leasequeue.db.timestamps import adapt_datetime
+from django_leasequeue.db.vendors.base import BaseJobStatements
 from django_leasequeue.db.vendors.statements import get_job_statements
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
+_COLUMNS = "job_id, round, attempt, worker, name, result, details, seconds, recorded_at"
+_SELECT_SQL = (
+    "SELECT id, round, attempts + 1, worker, %(name)s, %(result)s, %(details)s"
+)
+
 
 def insert_step(rows: QuerySet[Job], values: Mapping[str, Any]) -> bool:
-    """Lock a job's row and insert a step. Return False if the row is locked or the lease lost.
+    """Insert an ordinary step. Return False if the job was skipped.
 
-    `values` has the job's `id`, its lease `token` in hex, the seconds of the lease that must
-    remain as `buffer`, and the step's `name`, `seconds`, and encoded `result` and `details`.
+    `values` has the step's `name`, `seconds`, and encoded `result` and `details`.
     """
     statements = get_job_statements(rows)
-    vendor = statements.connection.vendor
-    # filter_by_ids() explains the index hint, the unused id 0 and IS TRUE.
-    by_id = "WHERE id = %(id)s"
-    if vendor == "mysql":
-        by_id = "FORCE INDEX (PRIMARY) WHERE id IN (0, %(id)s)"
     sql = f"""
-        INSERT INTO leasequeue_step
-            (job_id, round, attempt, worker, recorded_at, name, seconds, result, details)
-        SELECT id, round, attempts + 1, worker, {statements.now_sql},
-            %(name)s, %(seconds)s, %(result)s, %(details)s
-        FROM {statements.table} {by_id} AND (
-            processing_token = %(token)s AND status = 'running'
-            AND {statements.seconds_until_sql("processing_until")} > %(buffer)s) IS TRUE
+        INSERT INTO leasequeue_step ({_COLUMNS})
+        {_SELECT_SQL}, %(seconds)s, {statements.now_sql} {_from_leased_sql(statements)}
+    """
+    return _write_row(statements, sql, values)
+
+
+def upsert_record(rows: QuerySet[Job], values: Mapping[str, Any]) -> bool:
+    """Insert or update a step that has a kind. Return False if the job was skipped.
+
+    `values` has the fields of open_steps.RecordState, and a `deadline` after which the
+    statement writes nothing, or None. An existing record keeps the times at which it began
+    and ended.
+    """
+    statements = get_job_statements(rows)
+    connection, now = statements.connection, statements.now_sql
+    columns = f"{_COLUMNS}, kind, wake_at, signalled_at, ended_at"
+    recorded_at = f"COALESCE(%(recorded_at)s, {now})"
+    select = f"""
+        {_SELECT_SQL}, 0, {recorded_at}, %(kind)s, %(wake_at)s, %(signalled_at)s,
+            {recorded_at if values["has_ended"] else "NULL"}
+        {_from_leased_sql(statements, condition=f"{now} <= COALESCE(%(deadline)s, {now})")}
+    """
+    old, new = "leasequeue_step.", "excluded.{}"
+    on_conflict, target = "ON CONFLICT (job_id, round, name) DO UPDATE SET", ""
+    if connection.vendor == "mysql":
+        on_conflict, target = "ON DUPLICATE KEY UPDATE", old
+        if getattr(connection, "mysql_is_mariadb", False):
+            new = f"VALUES({old}{{}})"
+        else:  # MySQL has deprecated VALUES().
+            select = f"SELECT * FROM ({select}) AS excluded ({columns})"
+    replaced = "attempt worker result details kind wake_at seconds ended_at"
+    changes = {name: new.format(name) for name in replaced.split()}
+    if values["has_ended"]:
+        until = statements.seconds_until_sql
+        ended_at = changes["ended_at"] = f"COALESCE({old}ended_at, {now})"
+        changes["seconds"] = f"{until(ended_at)} - {until(f'{old}recorded_at')}"
+    sql = f"""
+        INSERT INTO leasequeue_step ({columns}) {select} {on_conflict}
+        {", ".join(f"{target}{name} = {value}" for name, value in changes.items())}
+    """
+    times = {
+        name: adapt_datetime(value, connection)
+        for name, value in values.items()
+        if isinstance(value, datetime)
+    }
+    return _write_row(statements, sql, {**values, **times})
+
+
+def update_progress(rows: QuerySet[Job], reports: Sequence[Mapping[str, Any]]) -> int:
+    """Store the `text` in each job's values as its progress, and return the number stored."""
+    statements = get_job_statements(rows)
+    table, numbers = statements.table, range(len(reports))
+    leased = _from_leased_sql(statements, numbers)
+    cases = " ".join(f"WHEN %(id{n})s THEN %(text{n})s" for n in numbers)
+    assignment = f"SET progress = CASE {table}.id {cases} END"
+    sql = f"UPDATE {table} {assignment} WHERE id IN (SELECT id {leased})"
+    if statements.connection.vendor == "mysql":
+        # record_skipped_duplicate_sql() explains the join. DISTINCT keeps the server from
+        # merging the derived table into the UPDATE.
+        sql = f"""
+            UPDATE (SELECT DISTINCT id {leased}) free
+            STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {table}.id = free.id {assignment}
+        """
+    values = {f"{key}{n}": value for n in numbers for key, value in reports[n].items()}
+    return statements.execute(sql, values)
+
+
+def _from_leased_sql(
+    statements: BaseJobStatements,
+    suffixes: Sequence[int | str] = ("",),
+    condition: str = "TRUE",
+) -> str:
+    """Return the clauses that lock the jobs whose parameters' names have these suffixes."""
+    vendor = statements.connection.vendor
+    ids = ", ".join(f"%(id{n})s" for n in suffixes)
+    # filter_by_ids() explains the index hint, the unused id 0 and IS TRUE.
+    by_id = f"WHERE id IN ({ids})"
+    if vendor == "mysql":
+        by_id = f"FORCE INDEX (PRIMARY) WHERE id IN (0, {ids})"
+    remaining = statements.seconds_until_sql("processing_until")
+    leases = " ".join(
+        f"WHEN %(id{n})s THEN processing_token = %(token{n})s AND {remaining} > %(buffer{n})s"
+        for n in suffixes
+    )
+    return f"""
+        FROM {statements.table} {by_id}
+            AND (status = 'running' AND CASE id {leases} END AND {condition}) IS TRUE
         {"" if vendor == "sqlite" else statements.for_update_clause}
     """
-    if vendor == "postgresql":
-        sql += "RETURNING 1"
-        return bool(statements.fetch_as_prepared_statement(sql, values))
+
+
+def _write_row(
+    statements: BaseJobStatements, sql: str, values: Mapping[str, Any]
+) -> bool:
+    if statements.connection.vendor == "postgresql":
+        return bool(
+            statements.fetch_as_prepared_statement(f"{sql} RETURNING 1", values)
+        )
     return bool(statements.execute(sql, values))

@@ -5,6 +5,7 @@ until then. The next run replays the task's steps, and gets past the call.
 """
 
 from datetime import datetime, timedelta
+from functools import partial
 from typing import NamedTuple
 
 from django_leasequeue import clock
@@ -13,7 +14,7 @@ from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import get_repeated_wait_name, get_stored_name
-from django_leasequeue.steps.open_steps import StepState, advance_wait
+from django_leasequeue.steps.open_steps import StepState, advance_sleep, advance_wait
 from django_leasequeue.steps.records import Record
 from django_leasequeue.steps.run.generators import WaitGenerator
 from django_leasequeue.steps.run.runner import StepRunner
@@ -50,8 +51,9 @@ def pass_or_suspend(steps: StepRunner, wait: Wait) -> WaitGenerator:
         if record is not None and record.ended_at is not None:
             return (yield from journal.read_result(record))
         details = journal.describe_place()
+        sleep = partial(advance_sleep, wake_at=record and record.wake_at)
         step: StepState = yield from steps.queries.write(
-            advance_wait, wait.kind, stored_name, until, details
+            sleep if signal is None else advance_wait, stored_name, until, details
         )
         if signal is not None and step.ended_at and not step.signalled_at:
             journal.timeouts[signal][timeouts + 1] = Record(

@@ -9,8 +9,9 @@ import threading
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.leases.lease_guard import row_with_claim_token
+from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.models import Job
+from django_leasequeue.steps.records import store_progress_reports
 from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.execution.runs import Run
@@ -19,6 +20,9 @@ from django_leasequeue.worker.threads import create_essential_thread
 
 # Minimum interval between two batches of progress writes.
 _WRITE_INTERVAL_SECONDS = 1.0
+_REPORTS_PER_STATEMENT = 100
+# A task with quick steps locks its job's row most of the time, so one try would often miss.
+_TRIES_PER_INTERVAL, _RETRY_PAUSE_SECONDS = 5, 0.02
 
 
 class ProgressWriter:
@@ -71,27 +75,39 @@ class ProgressWriter:
     def _write_progress_reports(self) -> None:
         with self._lock:
             reports, self._latest_progress_by_run = self._latest_progress_by_run, {}
+        for _ in range(_TRIES_PER_INTERVAL):
+            runs = [run for run in reports if not run.is_outcome_decided]
+            reports = {
+                skipped: reports[skipped]
+                for batch in split_into_batches(runs, _REPORTS_PER_STATEMENT)
+                for skipped in self._write_batch({run: reports[run] for run in batch})
+            }
+            if not reports or self._close_event.wait(_RETRY_PAUSE_SECONDS):
+                return
+        with self._lock:
+            self._latest_progress_by_run = reports | self._latest_progress_by_run
+        self._progress_reported_event.set()
+
+    def _write_batch(self, reports: dict[Run, str]) -> list[Run]:
+        """Store these reports, and return the runs to try again."""
+        texts = {run.job: text for run, text in reports.items()}
+        try:
+            with self._statement_timeout:
+                jobs = Job.objects.using(self._database)
+                is_stored = store_progress_reports(jobs, texts)
+        except Exception as error:
+            logger.debug("Could not store progress: %s", error)
+            connection = connections[self._database]
+            if not db.is_transient(error, connection):
+                connection.close()
+            return []
         for run, text in reports.items():
-            if run.is_outcome_decided:
-                continue
-            try:
-                with self._statement_timeout:
-                    jobs = Job.objects.using(self._database)
-                    is_held = jobs.progress(run.job, text)
-                    # A rejected write doesn't prove that the job was taken away. The
-                    # lease may only have expired while the task has a long transaction
-                    # open, which renews the lease when it commits. So check whether the
-                    # row still belongs to this run.
-                    owns_job = is_held or row_with_claim_token(jobs, run.job).exists()
-            except Exception as error:
-                logger.debug("Could not store progress: %s", error)
-                connection = connections[self._database]
-                if not db.is_transient(error, connection):
-                    connection.close()
-                continue
-            if is_held:
+            if is_stored.get(run.job):
                 with self._lock:
                     if run.job.unsaved_progress is text:
                         run.job.unsaved_progress = None
-            elif not owns_job and not run.is_outcome_decided:
+            elif run.job not in is_stored and not run.is_outcome_decided:
                 run.context.lose("the job no longer belongs to this worker")
+        # The row is locked, or the lease has expired while the task has a long transaction
+        # open, which renews the lease when it commits.
+        return [run for run in reports if is_stored.get(run.job) is False]

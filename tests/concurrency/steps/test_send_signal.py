@@ -11,7 +11,6 @@ from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Snoozed
-from django_leasequeue.states import StepKind
 from django_leasequeue.steps.lookups import get_repeated_wait_name
 from django_leasequeue.steps.open_steps import advance_wait
 from tests.support.callers import caller
@@ -34,9 +33,7 @@ def job(settings):
 
 
 def wait(claimed, timeout=DAY):
-    return advance_wait(
-        Job.objects.all(), claimed, StepKind.SIGNAL, "signal:approval", timeout
-    )
+    return advance_wait(Job.objects.all(), claimed, "signal:approval", timeout)
 
 
 def test_signal_between_the_wait_and_its_settle(job):
@@ -143,9 +140,7 @@ def test_signal_at_the_timeout_reaches_either_this_wait_or_the_next(job):
             assert was_sent
             seen.add(step.signalled_at is None)
             name = get_repeated_wait_name("approval", timeouts=1)
-            second = advance_wait(
-                Job.objects.all(), claimed, StepKind.SIGNAL, name, timedelta(1)
-            )
+            second = advance_wait(Job.objects.all(), claimed, name, timedelta(1))
             assert [step.signalled_at, second.signalled_at].count(None) == 1, schedule
     assert seen == {True, False}
 
@@ -162,7 +157,7 @@ def test_refuse_late_at_the_timeout_is_either_received_or_refused(job, is_repeat
             return False
 
     def receive():
-        return advance_wait(Job.objects.all(), claimed, StepKind.SIGNAL, name, DAY)
+        return advance_wait(Job.objects.all(), claimed, name, DAY)
 
     def prepare():
         Step.objects.all().delete()

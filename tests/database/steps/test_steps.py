@@ -12,7 +12,7 @@ from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status, StepKind
-from django_leasequeue.steps.open_steps import advance_loop, advance_wait
+from django_leasequeue.steps.open_steps import advance_loop, advance_sleep
 from tests import tasks
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
@@ -161,7 +161,7 @@ def test_storing_a_loop_or_sleep_clears_suspect_flag_and_recoveries(kind):
         if kind is StepKind.LOOP:
             advance_loop(Job.objects.all(), job, "loop:a", {}, {}, has_ended=False)
         else:
-            advance_wait(Job.objects.all(), job, kind, "sleep:a", timedelta(1))
+            advance_sleep(Job.objects.all(), job, "sleep:a", timedelta(1))
     counters = Job.objects.values_list("recoveries", "lost_alone", "suspect")
     assert counters.get() == (0, 0, 0)
 

@@ -11,8 +11,7 @@ from django.db import transaction
 from django_leasequeue import Dedup, Rate
 from django_leasequeue.exceptions import JobFailed, JobRunAborted, SignalTimeout
 from django_leasequeue.models import Job, Step
-from django_leasequeue.states import StepKind
-from django_leasequeue.steps.open_steps import advance_wait
+from django_leasequeue.steps.open_steps import advance_sleep
 from django_leasequeue.steps.run import parallel
 from django_leasequeue.testing import (
     assert_idempotent,
@@ -248,7 +247,7 @@ def test_run_without_its_lease_records_no_wait():
     [job] = claim()
     expire_leases(Job.objects.all())
     with pytest.raises(JobRunAborted, match="lease expired"):
-        advance_wait(Job.objects.all(), job, StepKind.SLEEP, "sleep:a", timedelta(1))
+        advance_sleep(Job.objects.all(), job, "sleep:a", timedelta(1))
     assert not Step.objects.exists()
 
 

@@ -2,11 +2,11 @@
 
 import signal
 import uuid
+from unittest.mock import Mock
 
 import pytest
 from django.db import connection
 
-from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.execution.runs import Run
@@ -15,7 +15,14 @@ from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
-from tests.support.job_rows import claim, connection_lost_error, row, temporary_task
+from tests.support.job_rows import (
+    capture_statements,
+    claim,
+    connection_lost_error,
+    locked,
+    row,
+    temporary_task,
+)
 from tests.support.task_runs import make_context
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
@@ -48,13 +55,13 @@ def test_progress_is_stored(run, writer):
 
 def test_progress_writes_are_throttled(run, monkeypatch):
     monkeypatch.setattr(progress_writer, "_WRITE_INTERVAL_SECONDS", 3600)
-    written, real = [], type(Job.objects.all()).progress
+    written, real = [], progress_writer.store_progress_reports
 
-    def progress(self, job, text):
-        written.append(text)
-        return real(self, job, text)
+    def progress(rows, texts):
+        written.extend(texts.values())
+        return real(rows, texts)
 
-    monkeypatch.setattr(type(Job.objects.all()), "progress", progress)
+    monkeypatch.setattr(progress_writer, "store_progress_reports", progress)
     writer = ProgressWriter("default")
     writer.put(run, "0")
     eventually(lambda: row(run.job)["progress"] == 0)
@@ -90,13 +97,13 @@ def test_progress_write_detects_lost_lease(run, writer):
 
 def test_expired_but_unclaimed_lease_is_not_reported_as_lost(run, writer, monkeypatch):
     """The task's own transaction may block the renewal, and it renews the lease when it ends."""
-    attempted, real = [], JobQuerySet.progress
+    attempted, real = [], progress_writer.store_progress_reports
 
-    def progress(self, job, text):
-        attempted.append(text)
-        return real(self, job, text)
+    def progress(rows, texts):
+        attempted.extend(texts.values())
+        return real(rows, texts)
 
-    monkeypatch.setattr(JobQuerySet, "progress", progress)
+    monkeypatch.setattr(progress_writer, "store_progress_reports", progress)
     expire_leases(Job.objects.all())
     for text in (
         "1",
@@ -108,6 +115,42 @@ def test_expired_but_unclaimed_lease_is_not_reported_as_lost(run, writer, monkey
     assert run.job.unsaved_progress == "2"
 
 
+@pytest.mark.server
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
+def test_locked_row_delays_only_its_own_progress(run, writer, monkeypatch):
+    monkeypatch.setattr(progress_writer, "_TRIES_PER_INTERVAL", 1)
+    JobFactory()
+    [job] = claim()
+    with locked([run.job]):
+        writer.put(run, "1")
+        writer.put(Run(job, None, make_context(job)), "2")
+        eventually(lambda: job.unsaved_progress is None)
+        assert (row(job)["progress"], run.job.unsaved_progress) == (2, "1")
+    eventually(lambda: row(run.job)["progress"] == 1)
+    assert not run.context.lease_lost
+
+
+@pytest.mark.server
+def test_hundred_reports_take_one_statement(db, writer):
+    JobFactory.create_batch(101)
+    jobs = claim(101)
+    writer._latest_progress_by_run = {
+        Run(job, None, make_context(job)): str(job.id) for job in jobs
+    }
+    with capture_statements() as sent:
+        writer._write_progress_reports()
+    assert len(sent) == 2
+    assert all(job.progress == job.pk for job in Job.objects.all())
+
+
+def test_skipped_report_is_tried_again_within_the_interval(run, writer, monkeypatch):
+    monkeypatch.setattr(progress_writer, "_WRITE_INTERVAL_SECONDS", 3600)
+    store = Mock(side_effect=[{run.job: False}, {run.job: True}])
+    monkeypatch.setattr(progress_writer, "store_progress_reports", store)
+    writer.put(run, "1")
+    eventually(lambda: run.job.unsaved_progress is None)
+
+
 def test_progress_of_closed_run_is_not_written(run, writer):
     run.is_outcome_decided = True
     writer.put(run, "1")
@@ -117,14 +160,14 @@ def test_progress_of_closed_run_is_not_written(run, writer):
 
 
 def test_writer_continues_after_failed_write(run, writer, monkeypatch):
-    real, errors = type(Job.objects.all()).progress, [connection_lost_error()]
+    real, errors = progress_writer.store_progress_reports, [connection_lost_error()]
 
-    def progress(self, job, text):
+    def progress(rows, texts):
         if errors:
             raise errors.pop()
-        return real(self, job, text)
+        return real(rows, texts)
 
-    monkeypatch.setattr(type(Job.objects.all()), "progress", progress)
+    monkeypatch.setattr(progress_writer, "store_progress_reports", progress)
     writer.put(run, "1")
     eventually(lambda: not errors)
     writer.put(run, "2")
