@@ -1,7 +1,7 @@
 """Store the records that a later run may change: loops, sleeps, waits and caught errors.
 
-Each function locks the job's row, provided that the run still holds its lease, and only
-then reads and writes the step. It returns None if another transaction has locked the row,
+Each write locks the job's row, provided that the run still holds its lease, and only
+then touches the step. It returns None if another transaction has locked the row,
 and raises JobRunAborted if the lease is lost. A call can safely be repeated.
 """
 
