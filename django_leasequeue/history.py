@@ -467,7 +467,7 @@ def _describe_job_release(data: dict[str, Any]) -> str:
                 "time limit."
             )
         case events.TERMINATED:
-            message_template = _("Terminated: %(worker)s was made to end this run.")
+            message_template = _("Terminated while running on %(worker)s.")
         case events.OTHER_JOB_TERMINATED:
             message_template = _(
                 "Released: %(worker)s was stopped to terminate another of its jobs."

@@ -44,7 +44,7 @@ class Ready(TypedDict):
     do: Literal["ready"]
     name: str
     stacks: NotRequired[bool]
-    interrupts: NotRequired[bool]
+    cancels_coroutines: NotRequired[bool]
 
 
 class Began(TypedDict):
@@ -88,7 +88,7 @@ Lost = TypedDict(
 Cancel = TypedDict("Cancel", {"do": Literal["cancel"], "token": str, "ids": list[int]})
 Terminate = TypedDict(
     "Terminate",
-    {"do": Literal["interrupt", "terminate"], "jobs": list[tuple[str, int]]},
+    {"do": Literal["cancel_coroutines", "terminate"], "jobs": list[tuple[str, int]]},
 )
 StackRequest = TypedDict(
     "StackRequest", {"do": Literal["stack"], "token": str, "id": int, "request": int}

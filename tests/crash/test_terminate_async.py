@@ -42,6 +42,7 @@ def test_jobs_that_stop_when_cancelled_keep_their_process(worker, announcement):
         tasks.async_generator,
         tasks.short_call,
         tasks.short_call_in_executor,
+        tasks.idle_pool,
     ]
     jobs = [tasks.call.dispatch(f.__name__, announcement.path).job for f in functions]
     neighbour = tasks.wait.dispatch(announcement.path).job
@@ -66,6 +67,7 @@ def test_jobs_whose_work_goes_on_end_with_their_process(worker, announcement):
         tasks.leave_call,
         tasks.leave_call_in_executor,
         tasks.leave_call_in_own_pool,
+        tasks.leave_queued_call,
         tasks.leave_step,
         tasks.leave_thread,
         tasks.leave_coroutine,

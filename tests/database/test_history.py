@@ -231,7 +231,7 @@ def test_renewed_lease():
             events.OTHER_JOB_TIMED_OUT,
             f"Released: {WORKER} was killed because another of",
         ),
-        (events.TERMINATED, f"Terminated: {WORKER} was made to end this run."),
+        (events.TERMINATED, f"Terminated while running on {WORKER}."),
         (
             events.OTHER_JOB_TERMINATED,
             f"Released: {WORKER} was stopped to terminate another",

@@ -93,7 +93,7 @@ class _Transaction:
 
     def _record(self, value: Any, seconds: float) -> None:
         steps = self._steps
-        steps.check_not_timed_out()
+        steps.check_not_cut_short()
         steps.check_not_stopped_inside(self._name)
         try:
             self.value, text, details = serialize_result(steps.job, self._name, value)

@@ -106,8 +106,7 @@ class ClientPool:
         if len(self._ended_runs) < self._batch_size:
             return
         self._batch_size = len(asyncio.all_tasks()) // _MAX_INSPECTED_TASKS_PER_RUN
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        unfinished = get_jobs_with_unfinished_work(loop, [task])
+        unfinished = get_jobs_with_unfinished_work()
         finished = [run for run in self._ended_runs if run.job not in unfinished]
         self._ended_runs.clear()
         for run in finished:

@@ -21,7 +21,7 @@ _WORKER_THREAD_PREFIXES = ("leasequeue-", "asyncio_")
 def try_to_terminate(job: ClaimedJob, context: JobContext) -> bool:
     """Have a started run's coroutine cancelled. Any thread may call this, repeatedly.
 
-    Return False if the run has no coroutine, or has used up its grace period.
+    Return False if the run has no coroutine, or is still going on after its grace period.
     """
     if job.event_loop is None:
         return False
@@ -60,9 +60,8 @@ async def wait_for_leftovers(
 
 
 def _has_leftovers(job: ClaimedJob) -> bool:
-    loop = asyncio.get_running_loop()
     return (
-        job in get_jobs_with_unfinished_work(loop, [asyncio.current_task()])
+        job in get_jobs_with_unfinished_work()
         or any(
             get_owner(thread) is job
             for thread in threading.enumerate()

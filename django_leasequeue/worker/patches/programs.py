@@ -27,6 +27,7 @@ from django_leasequeue.worker.interruption.program_marks import (
 )
 from django_leasequeue.worker.patches import scope
 from django_leasequeue.worker.reporting.log import logger
+from django_leasequeue.worker.run.unfinished_work import track_helper_call
 
 # The attribute that refers weakly to the job for which a thread or a process pool works.
 _OWNER = "_leasequeue_job"
@@ -193,10 +194,23 @@ def _record_owner(method: Any, instance: Any, /, *args: Any, **kwargs: Any) -> A
 def _submit_to_thread(
     submit: Any, pool: Any, call: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
+    job = _get_job()
     # Jobs may share the pool, so the owner of a thread changes with each call.
     if type(pool).__name__ != "InterpreterPoolExecutor":  # That pool pickles its calls.
-        call = partial(_call_for_job, _get_job(), call)
-    return submit(pool, call, *args, **kwargs)
+        call = partial(_call_in_pool_thread, job, call)
+    future = submit(pool, call, *args, **kwargs)
+    if job and job.event_loop:
+        track_helper_call(future, job)
+    return future
+
+
+def _call_in_pool_thread(
+    job: ClaimedJob | None, call: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    if job and job.event_loop:
+        # Once idle, the thread must not hold up the termination of the run that started it.
+        set_thread_owner(None)
+    return _call_for_job(job, call, *args, **kwargs)
 
 
 def _submit_to_process(submit: Any, pool: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -18,7 +18,7 @@ from tests.support.tasks.runaway_tasks import _announce
 SETTINGS = {"TASK_MODULES": [__name__, *runaway_tasks.SETTINGS["TASK_MODULES"]]}
 ITEMS = range(4)
 
-_gate = asyncio.Event()
+_gate, _pool_is_busy = asyncio.Event(), asyncio.Event()
 _pool = ThreadPoolExecutor(1)
 
 
@@ -101,6 +101,11 @@ async def short_call_in_executor(context, path):
     await short_call(context, path, asyncio.to_thread)
 
 
+async def idle_pool(context, path):
+    await asyncio.wrap_future(_pool.submit(int))
+    await clean_up(context, path)
+
+
 # Functions whose work goes on after they are cancelled.
 
 
@@ -122,7 +127,15 @@ async def leave_call_in_executor(context, path):
 
 
 async def leave_call_in_own_pool(context, path):
+    _pool_is_busy.set()
     await asyncio.wrap_future(_pool.submit(runaway_tasks.sleep, path))
+
+
+async def leave_queued_call(context, path):
+    """Queue a call behind that of leave_call_in_own_pool()."""
+    await _pool_is_busy.wait()
+    _pool.submit(int)
+    await wait(path)
 
 
 async def leave_step(context, path):

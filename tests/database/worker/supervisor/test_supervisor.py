@@ -261,7 +261,7 @@ class TestTerminateJobs:
             was_killed=False,
             terminated_jobs=set(),
             unanswered_terminations=0,
-            can_interrupt_jobs=False,
+            can_cancel_coroutines=False,
         )
         child.read_messages.return_value = []
         child.get_started_jobs.return_value = started
@@ -307,7 +307,7 @@ class TestTerminateJobs:
     @pytest.mark.parametrize("reason", ["asks", "is silent", "is stopping"])
     def test_child_that_interrupts_jobs_is_replaced_only_if_it(self, reason):
         worker, slot, child = self.start({self.JOB}, {self.JOB})
-        child.can_interrupt_jobs = True
+        child.can_cancel_coroutines = True
         worker._call_in_main_loop = lambda action: action()
         for _ in range(10):
             worker._terminate_jobs(child, {self.JOB})
