@@ -49,7 +49,7 @@ T = TypeVar("T")
 _MAX_WRITE_DELAY = timedelta(seconds=1)
 
 
-class RecordState(NamedTuple):
+class RecordValues(NamedTuple):
     """The values to store in a Step that has a kind. `recorded_at` defaults to now."""
 
     kind: str
@@ -74,23 +74,18 @@ class StepState(NamedTuple):
 
 
 def store_record(
-    rows: QuerySet[Job], job: ClaimedJob, state: RecordState
+    rows: QuerySet[Job], job: ClaimedJob, state: RecordValues
 ) -> bool | None:
     """Insert or update a loop, a page of its items or a sleep, usually with one statement."""
 
-    def write_alone() -> bool:
-        return _upsert(
-            rows, job, state, job.estimate_database_time() + _MAX_WRITE_DELAY
-        )
-
     def clean_up_and_write(now: datetime) -> bool:
         clean_up_after_earlier_runs(rows, job)
-        return _upsert(rows, job, state)
+        return _upsert(rows, job, state, is_locked=True)
 
     if (
         (job.is_cleaned_up or (job.round == 1 and not job.recoveries))
         and db.can_write_without_transaction(rows)
-        and db.retry_transient(rows.db, STEP_RETRY_SECONDS, write_alone)
+        and db.retry_transient(rows.db, STEP_RETRY_SECONDS, _upsert, rows, job, state)
     ):
         return True
     if is_stored := _with_locked_job(rows, job, clean_up_and_write):
@@ -113,7 +108,7 @@ def advance_sleep(
     elif wake_at > now:
         return StepState(now, now, wake_at=wake_at)
     has_ended = wake_at <= now
-    state = RecordState(
+    state = RecordValues(
         StepKind.SLEEP, stored_name, has_ended, None, details, now, wake_at
     )
     step = StepState(now, now, wake_at=wake_at, ended_at=now if has_ended else None)
@@ -186,7 +181,7 @@ def advance_loop(
     has_ended: bool,
 ) -> bool | None:
     """Store the position of a loop."""
-    state = RecordState(StepKind.LOOP, stored_name, has_ended, position, details)
+    state = RecordValues(StepKind.LOOP, stored_name, has_ended, position, details)
     return store_record(rows, job, state)
 
 
@@ -287,7 +282,7 @@ def _write_step(
         delete_outdated_steps(rows, job)
         values = {**changes, "recorded_at": step.recorded_at}
         values["has_ended"] = values.pop("ended_at", None) is not None
-        _upsert(rows, job, RecordState(**values))
+        _upsert(rows, job, RecordValues(**values), is_locked=True)
         return
     columns = {
         **changes,
@@ -303,17 +298,14 @@ def _write_step(
 
 
 def _upsert(
-    rows: QuerySet[Job],
-    job: ClaimedJob,
-    state: RecordState,
-    deadline: datetime | None = None,
+    rows: QuerySet[Job], job: ClaimedJob, state: RecordValues, is_locked: bool = False
 ) -> bool:
-    """Write a record. Without a `deadline`, the caller must have locked the job's row."""
+    """Write a record. Pass `is_locked` if this transaction has locked the job's row."""
     values = get_lease_values(job) | state._asdict()
     values |= {name: encode_json(values[name]) for name in ("result", "details")}
-    if deadline is None:
+    if is_locked:
         # The lease was valid when the row was locked, and nobody can have taken it since.
-        values["buffer"] = -sys.maxsize
-    return db.upsert_record(
-        rows, values | {"kind": str(state.kind), "deadline": deadline}
-    )
+        values |= {"buffer": -sys.maxsize, "deadline": None}
+    else:
+        values["deadline"] = job.estimate_database_time() + _MAX_WRITE_DELAY
+    return db.upsert_record(rows, values | {"kind": str(state.kind)})

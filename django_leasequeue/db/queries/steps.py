@@ -45,9 +45,9 @@ def insert_step(rows: QuerySet[Job], values: Mapping[str, Any]) -> bool:
 def upsert_record(rows: QuerySet[Job], values: Mapping[str, Any]) -> bool:
     """Insert or update a step that has a kind. Return False if the job was skipped.
 
-    `values` has the fields of open_steps.RecordState, and a `deadline` after which the
-    statement writes nothing, or None. An existing record keeps the times at which it began
-    and ended.
+    `values` has the fields of open_steps.RecordValues, and a `deadline` after which the
+    statement writes nothing, or None. An existing record keeps its `recorded_at` and
+    `signalled_at`, and its `ended_at` as long as `has_ended` is true.
     """
     statements = get_job_statements(rows)
     connection, now = statements.connection, statements.now_sql
@@ -108,7 +108,7 @@ def _from_leased_sql(
     suffixes: Sequence[int | str] = ("",),
     condition: str = "TRUE",
 ) -> str:
-    """Return the clauses that lock the jobs whose parameters' names have these suffixes."""
+    """Return the clauses that lock leased jobs. Suffix 0 uses `id0`, `token0` and `buffer0`."""
     vendor = statements.connection.vendor
     ids = ", ".join(f"%(id{n})s" for n in suffixes)
     # filter_by_ids() explains the index hint, the unused id 0 and IS TRUE.

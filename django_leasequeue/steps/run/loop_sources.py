@@ -26,7 +26,7 @@ from django_leasequeue.private_api.querysets import (
     is_sliced,
 )
 from django_leasequeue.states import StepKind
-from django_leasequeue.steps.open_steps import RecordState, store_record
+from django_leasequeue.steps.open_steps import RecordValues, store_record
 from django_leasequeue.steps.records import read_results
 from django_leasequeue.steps.run import objects
 from django_leasequeue.steps.run.generators import WaitGenerator, call_sync
@@ -76,7 +76,7 @@ class Pages:
     def add(self, items: list[Any]) -> WaitGenerator:
         """Store another page."""
         name = self._get_name(self.count)
-        state = RecordState(StepKind.ITEMS, name, has_ended=True, result=items)
+        state = RecordValues(StepKind.ITEMS, name, has_ended=True, result=items)
         yield from self._queries.write(store_record, state)
         self._cache = {name: items}
         self.count += 1

@@ -20,7 +20,9 @@ from django_leasequeue.worker.threads import create_essential_thread
 
 # Minimum interval between two batches of progress writes.
 _WRITE_INTERVAL_SECONDS = 1.0
-_REPORTS_PER_STATEMENT = 100
+_MAX_BATCH_SIZE = 100
+# After escaping, this stays within MariaDB's default max_allowed_packet of 16 MiB.
+_MAX_BATCH_CHARACTERS = 4 * 2**20
 # A task with quick steps locks its job's row most of the time, so one try would often miss.
 _TRIES_PER_INTERVAL, _RETRY_PAUSE_SECONDS = 5, 0.02
 
@@ -75,11 +77,13 @@ class ProgressWriter:
     def _write_progress_reports(self) -> None:
         with self._lock:
             reports, self._latest_progress_by_run = self._latest_progress_by_run, {}
+        longest = max(map(len, reports.values()), default=1)
+        batch_size = min(_MAX_BATCH_CHARACTERS // longest or 1, _MAX_BATCH_SIZE)
         for _ in range(_TRIES_PER_INTERVAL):
             runs = [run for run in reports if not run.is_outcome_decided]
             reports = {
                 skipped: reports[skipped]
-                for batch in split_into_batches(runs, _REPORTS_PER_STATEMENT)
+                for batch in split_into_batches(runs, batch_size)
                 for skipped in self._write_batch({run: reports[run] for run in batch})
             }
             if not reports or self._close_event.wait(_RETRY_PAUSE_SECONDS):

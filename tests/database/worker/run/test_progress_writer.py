@@ -143,6 +143,18 @@ def test_hundred_reports_take_one_statement(db, writer):
     assert all(job.progress == job.pk for job in Job.objects.all())
 
 
+@pytest.mark.server
+def test_large_reports_are_split_to_fit_the_packet_limit(db, writer):
+    JobFactory.create_batch(20)
+    writer._latest_progress_by_run = {
+        Run(job, None, make_context(job)): f'"{"x" * 900_000}"' for job in claim(20)
+    }
+    with capture_statements() as sent:
+        writer._write_progress_reports()
+    assert len(sent) == 5
+    assert not Job.objects.filter(progress__isnull=True).exists()
+
+
 def test_skipped_report_is_tried_again_within_the_interval(run, writer, monkeypatch):
     monkeypatch.setattr(progress_writer, "_WRITE_INTERVAL_SECONDS", 3600)
     store = Mock(side_effect=[{run.job: False}, {run.job: True}])
