@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
-from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models import Exists, OuterRef, Q, QuerySet, TextField
 from django.db.models.functions import Cast, Length
 
 from django_leasequeue import db
@@ -36,7 +36,7 @@ from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL, get_step_queryset
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
 
-# Seconds that a progress update waits for a lock or retries after transient errors.
+# Seconds that a progress update retries after transient errors.
 # This is short because another update follows soon.
 PROGRESS_RETRY_SECONDS = 1.0
 # Seconds for which one attempt to record a step is retried after transient database
@@ -49,24 +49,23 @@ encode_json = JSONTextField().get_prep_value
 def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
     """Store a running job's progress, given as a JSON string.
 
-    Return False and write nothing if the job has another token or its lease is about to
-    end.
+    Return False and write nothing if the job is locked, has another token or its lease is
+    about to end.
     """
-    write = db.with_lock_timeout(
-        row_with_valid_lease(rows, job), PROGRESS_RETRY_SECONDS
-    )
-    value = Value(text, output_field=TextField())
-    return bool(
-        db.retry_transient(
-            rows.db, PROGRESS_RETRY_SECONDS, write.update, progress=value
-        )
+    return bool(_update_progress(rows, {job: text}))
+
+
+def _update_progress(rows: QuerySet[Job], texts: dict[ClaimedJob, str]) -> int:
+    reports = [get_lease_values(job) | {"text": text} for job, text in texts.items()]
+    return db.retry_transient(
+        rows.db, PROGRESS_RETRY_SECONDS, db.update_progress, rows, reports
     )
 
 
 def store_progress_reports(
     rows: QuerySet[Job], texts: dict[ClaimedJob, str]
 ) -> dict[ClaimedJob, bool]:
-    """Like store_progress(), for several jobs and without waiting for locked rows.
+    """Like store_progress(), for several jobs.
 
     Return whether each report was stored. Leave out the jobs whose rows no longer belong to
     their runs.
@@ -75,10 +74,7 @@ def store_progress_reports(
     latest = {
         job.id: job for job in sorted(texts, key=lambda job: job.claim_received_at)
     }
-    reports = [get_lease_values(job) | {"text": texts[job]} for job in latest.values()]
-    count = db.retry_transient(
-        rows.db, PROGRESS_RETRY_SECONDS, db.update_progress, rows, reports
-    )
+    count = _update_progress(rows, {job: texts[job] for job in latest.values()})
     if count == len(texts):
         return dict.fromkeys(texts, True)
     running = db.filter_by_ids(rows, latest, status=Status.RUNNING)
