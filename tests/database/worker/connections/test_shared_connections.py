@@ -11,7 +11,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock, every, signals
 from django_leasequeue.jobs.actions import remove
-from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Schedule
 from django_leasequeue.worker.connections import shared_connections
 from django_leasequeue.worker.connections.database_outage import DatabaseReachability
@@ -23,6 +22,7 @@ from django_leasequeue.worker.connections.shared_connections import (
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.reporting.drain import DrainProgress
+from django_leasequeue.worker.run import progress_writer
 from django_leasequeue.worker.stopping import StopLevel
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused, together
 from tests.support.job_rows import row, temporary_task
@@ -251,7 +251,9 @@ def test_jobs_run_while_pruning_a_receiver_and_a_statement_are_blocked(
         stack.callback(signals.before_schedule.disconnect, receiver)
         prune = stack.enter_context(paused(remove, "prune"))
         tick = stack.enter_context(paused(project, "on_tick"))
-        progress = stack.enter_context(paused(JobQuerySet, "progress"))
+        progress = stack.enter_context(
+            paused(progress_writer, "store_progress_reports")
+        )
         task.dispatch()
         stack.enter_context(running_worker())
         for pause in (prune, tick, progress):
