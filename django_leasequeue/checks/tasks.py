@@ -6,6 +6,7 @@ Most of these checks run once per registered task; see make_per_task_check().
 import contextlib
 import inspect
 import re
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from string import Formatter
@@ -38,6 +39,7 @@ from django_leasequeue.schedules.warnings import (
     iter_option_warnings,
 )
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.decorator import Task
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import is_clock_reading
 
@@ -337,6 +339,24 @@ def check_late_retries(task: TaskOptions) -> Iterator[CheckMessage]:
             f"The task {task.name!r} is retried for {seconds:.0f} s, which is beyond its "
             "expires. A job that has started no longer expires.",
             "Lower max_attempts or the backoff, or silence the check if late retries are fine.",
+        )
+
+
+@register
+@make_per_task_check
+def check_outer_decorators(task: TaskOptions) -> Iterator[CheckMessage]:
+    """Warn if the function's name in its module refers to a wrapper around the task."""
+    if task.module:
+        return  # An extension, such as the Celery bridge, has registered the task.
+    module = sys.modules.get(registry.get_task_module(task))
+    outer = getattr(module, getattr(task.func, "__name__", ""), None)
+    # functools.wraps() copies the task's attributes, and a proxy forwards them. A proxy
+    # would also pass isinstance().
+    if not issubclass(type(outer), Task) and getattr(outer, "options", None) is task:
+        yield make_check_message(
+            "W214",
+            f"The task {task.name!r} has a decorator above @task, which its jobs skip.",
+            "Move the decorator below @task.",
         )
 
 

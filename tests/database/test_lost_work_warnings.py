@@ -1,16 +1,19 @@
 """Calls that would repeat, drop or reveal work say so, and name the cure."""
 
 from contextlib import contextmanager
+from functools import cache
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.contrib import admin
 from django.core.management import call_command
 from django.db import IntegrityError, transaction
 from django.urls import resolve
+from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import Dedup, every
 from django_leasequeue.backoff import Fixed
-from django_leasequeue.checks.tasks import check_late_retries
+from django_leasequeue.checks.tasks import check_late_retries, check_outer_decorators
 from django_leasequeue.middleware import of_request
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import assert_idempotent, run_jobs
@@ -121,6 +124,28 @@ def test_w213_reports_retries_beyond_the_expiry(attempts, is_late):
             message.id for message in check_late_retries() if task.name in message.msg
         ]
     assert ids == ["leasequeue.W213"] * is_late
+
+
+@pytest.mark.parametrize(
+    "decorate, is_skipped",
+    [
+        pytest.param(transaction.atomic, True, id="function"),
+        pytest.param(cache, True, id="object"),
+        pytest.param(lambda task: cache(transaction.atomic(task)), True, id="two"),
+        pytest.param(lambda task: SimpleLazyObject(lambda: task), True, id="proxy"),
+        pytest.param(admin.action, False, id="returns the task"),
+        pytest.param(lambda task: task.__wrapped__, False, id="task() as a function"),
+    ],
+)
+def test_w214_reports_a_decorator_above_the_task(decorate, is_skipped, monkeypatch):
+    @transaction.atomic
+    def transfer():
+        pass
+
+    with temporary_task(transfer) as task:
+        monkeypatch.setattr("tests.tasks.transfer", decorate(task), raising=False)
+        found = [(each.id, task.name in each.msg) for each in check_outer_decorators()]
+    assert found == [("leasequeue.W214", True)] * is_skipped
 
 
 @contextmanager
