@@ -35,10 +35,12 @@ from django_leasequeue.utils.validation import as_name_tuple
 
 if TYPE_CHECKING:
     from django_leasequeue import monitoring
+    from django_leasequeue.monitoring import routed_health
     from django_leasequeue.worker import options, web
 else:
     # Most processes that load the URLconf never serve these views.
     monitoring = LazyModule("django_leasequeue.monitoring")
+    routed_health = LazyModule("django_leasequeue.monitoring.routed_health")
     options = LazyModule("django_leasequeue.worker.options")
     web = LazyModule("django_leasequeue.worker.web")
 
@@ -175,7 +177,10 @@ class HealthView(MonitoringView):
     limits: Any = classproperty(lambda cls: monitoring.Limits())
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
-        result = monitoring.health(database, self.limits)
+        if self.database:
+            result = monitoring.health(database, self.limits)
+        else:
+            result = routed_health.check_routed_queues(database, self.limits)
         error_status = HTTPStatus.SERVICE_UNAVAILABLE
         return result.as_dict(), HTTPStatus.OK if result.is_well else error_status
 

@@ -6,6 +6,7 @@ decision about the queue, and must stay overridable with `using()` and `--databa
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -35,6 +36,14 @@ def get_queue_database(queue: str) -> str:
                 )
             return str(alias)
     return router.db_for_write(apps.get_model("leasequeue", "Job"))
+
+
+def get_other_database(queue: str, using: str) -> str | None:
+    """Return the alias of the queue's database if a router keeps the queue outside `using`."""
+    with suppress(ImproperlyConfigured):  # Check E124 reports an unknown alias.
+        if has_queue_router() and (alias := get_queue_database(queue)) != using:
+            return alias
+    return None
 
 
 def get_common_database(queues: Iterable[str], advice: str) -> str | None:

@@ -30,6 +30,7 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.queues.queue_selection import (
+    get_routed_queue_warnings,
     get_unknown_queue_warnings,
 )
 from django_leasequeue.states import FINAL, Status
@@ -171,21 +172,34 @@ def has_filters(context: CommandContext) -> bool:
 
 
 def warn_about_misspelt_filters(context: CommandContext) -> None:
-    """Warn if --task, --queue or --error may be misspelt. Called when no job matched.
+    """Warn if --task, --queue or --error may be misspelt, or --database be missing.
 
-    The first two aren't checked if the project's tasks can't be imported.
+    Called when no job matched. The first two aren't checked if the project's tasks can't
+    be imported.
     """
     arguments = context.arguments
     if arguments["task"] is not None:
         warn_about_unknown_task(context, arguments["task"])
-    if arguments["queue"] is not None:
-        for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
+    queues = [] if arguments["queue"] is None else [arguments["queue"]]
+    is_routed = warn_about_routed_queues(context, queues)
+    if queues and not is_routed:
+        for text in get_unknown_queue_warnings(queues, context.jobs):
             context.stderr.write_text(text)
     if arguments["error"] is not None:
         context.stderr.write_text(
             "--error takes the exact name of a class (case-sensitive, such as KeyError) or "
             "the id of a cause. 'jobs errors' without it lists both."
         )
+
+
+def warn_about_routed_queues(context: CommandContext, names: list[str]) -> bool:
+    """Name the queues in other databases, unless --database was given. Return True if any."""
+    if context.arguments["database"]:
+        return False
+    warnings = get_routed_queue_warnings(names, context.database)
+    for text in warnings:
+        context.stderr.write_text(text)
+    return bool(warnings)
 
 
 def warn_about_unknown_task(context: CommandContext, name: str) -> None:

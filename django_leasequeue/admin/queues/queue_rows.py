@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder
+from django_leasequeue.db import routing
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring import MAX_JOB_COUNT, QueueFigures
 from django_leasequeue.monitoring.current import (
@@ -58,13 +59,13 @@ def build_queue_rows(
     timed = [] if all(queue.workers for queue in queues) else get_timed_workers(using)
     on_time = [worker for worker in timed if not worker.is_overdue]
     return [
-        _build_queue_row(queue, urls, any(w.takes(queue.name) for w in on_time))
+        _build_queue_row(queue, using, urls, any(w.takes(queue.name) for w in on_time))
         for queue in queues
     ]
 
 
 def _build_queue_row(
-    queue: QueueFigures, urls: AdminUrlBuilder, has_timed_worker: bool
+    queue: QueueFigures, using: str, urls: AdminUrlBuilder, has_timed_worker: bool
 ) -> dict[str, Any]:
     query = {"queue": queue.name}
     row: dict[str, Any] = {
@@ -98,9 +99,20 @@ def _build_queue_row(
         "unattended": bool(queue.ready) and not (queue.workers or has_timed_worker),
     }
     if queue.name == db.GLOBAL_PAUSE:  # Zeros in this row would look like totals.
-        for name in ("waiting", "blocked", "running", "workers"):
-            row |= {name: display.EMPTY_VALUE_DISPLAY, f"{name}_url": "", "url": ""}
+        _hide_counts(row)
+    # Jobs that stayed behind when the queue was moved are shown as usual.
+    elif not (queue.waiting or queue.blocked or queue.running) and (
+        alias := routing.get_other_database(queue.name, using)
+    ):
+        label = _("in database “%(alias)s”") % {"alias": alias}
+        row["state"] = display.render_status_badge(Status.PENDING, label)
+        _hide_counts(row)
     return row
+
+
+def _hide_counts(row: dict[str, Any]) -> None:
+    for name in ("ready", "waiting", "blocked", "running", "workers"):
+        row |= {name: display.EMPTY_VALUE_DISPLAY, f"{name}_url": "", "url": ""}
 
 
 def _render_state(queue: QueueFigures, has_timed_worker: bool) -> str:

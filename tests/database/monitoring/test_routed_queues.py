@@ -1,0 +1,112 @@
+"""Health checks follow a queue to its database, and empty reports name that database."""
+
+import io
+import json
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.urls import reverse
+
+from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY
+from django_leasequeue.models import Job
+from django_leasequeue.monitoring import Limits
+from django_leasequeue.views import HealthView
+from tests.support.factories import make_worker
+from tests.support.settings.queue_router import QueueRouter
+from tests.tasks import add
+
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
+BOTH = ("--queue=mail", "--queue=default")
+HINT = "The queue 'mail' is in the database 'other'. For its jobs, pass --database other.\n"
+
+
+@pytest.fixture(autouse=True)
+def unattended_mail(settings):
+    settings.DATABASE_ROUTERS = [QueueRouter()]
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": {"mail": {}}}
+    return add.using(queue="mail").dispatch(1, 2).job
+
+
+def run(*args):
+    """Return a command's exit code, its output and its warnings."""
+    code, out, err = 0, io.StringIO(), io.StringIO()
+    try:
+        call_command(*args, stdout=out, stderr=err)
+    except CommandError as error:
+        code = error.returncode
+    return code, out.getvalue(), err.getvalue()
+
+
+@pytest.mark.parametrize(
+    "args, queues, database",
+    [
+        (["--queue=mail"], ["mail"], "other"),
+        (BOTH, ["default", "mail"], "default"),
+        ([*BOTH, "--database=default"], ["default"], "default"),
+    ],
+)
+def test_checkjobs_checks_each_queue_in_its_database(args, queues, database):
+    add.dispatch(1, 2)
+    code, out, err = run("checkjobs", "--json", *args)
+    report = json.loads(out)
+    assert [problem["data"]["queue"] for problem in report["problems"]] == queues
+    assert (code, report["figures"]["database"], err) == (1, database, "")
+
+
+def test_host_needs_a_worker_in_only_one_of_the_databases():
+    make_worker(host="web")
+    make_worker(host="mailer", using="other")
+    assert run("checkjobs", *BOTH) == (0, "No problems found.\n", "")
+    hosts = ["web", "mailer", "gone"]
+    assert [run("checkjobs", *BOTH, "--host", host)[0] for host in hosts] == [0, 0, 1]
+
+
+def test_checkjobs_cannot_run_if_the_router_names_an_unknown_database(monkeypatch):
+    monkeypatch.setattr(QueueRouter, "db_for_queue", lambda self, queue: "otter")
+    assert run("checkjobs", "--queue=mail")[0] == 2
+    assert run("jobs", "list", "--queue=mail") == (0, "No job matches.\n", "")
+
+
+@pytest.mark.parametrize("database, status", [(None, 503), ("default", 200)])
+def test_health_view_follows_the_router(rf, admin_user, database, status):
+    request = rf.get("/")
+    request.user = admin_user
+    view = HealthView.as_view(limits=Limits(queues=["mail"]), database=database)
+    assert view(request).status_code == status
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "checkjobs",
+        "jobs list",
+        "jobs list --queue=mail",
+        "jobs stats --queue=mail",
+        "jobs errors --queue=mail",
+        "jobs cancel --queue=mail --yes",
+        f"jobs cancel --task={add.name} --yes",
+    ],
+)
+def test_command_keeps_its_database_and_names_the_other(command, unattended_mail):
+    code, _, err = run(*command.split())
+    assert (code, err) == (0, HINT)
+    assert run(*command.split(), "--database=default")[2] == ""
+    unattended_mail.refresh_from_db()
+    assert unattended_mail.status == "pending"
+
+
+def test_other_database_is_not_named_for_a_local_queue():
+    assert run("jobs", "list", "--queue=default") == (0, "No job matches.\n", "")
+
+
+def test_admin_names_the_database_unless_jobs_stayed_behind(admin_client):
+    def get_row():
+        response = admin_client.get(reverse("admin:leasequeue_queue_changelist"))
+        [row] = [q for q in response.context["cl"].result_list if q.name == "mail"]
+        mentions = response.content.decode().count("in database “other”")
+        return mentions, str(row.figures["ready"])
+
+    assert get_row() == (1, EMPTY_VALUE_DISPLAY)
+    add.dispatch(1, 2)
+    Job.objects.update(queue="mail")
+    assert get_row() == (0, "1")
