@@ -3,6 +3,7 @@
 from array import array
 from typing import Any
 
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import AddIndex, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.models import F, Window
@@ -166,7 +167,11 @@ class _SQLOperation(_JobTableOperation):
         if not has_waiter and not connection.in_atomic_block:
             statements = with_short_waits(connection, statements)
         for statement in statements:
-            schema_editor.execute(statement)
+            if ";" in statement:
+                # django-multitenant's editor would split a PL/pgSQL body at each semicolon.
+                BaseDatabaseSchemaEditor.execute(schema_editor, statement)
+            else:
+                schema_editor.execute(statement)
 
 
 def _create_triggers_sql(connection: Any, table: str) -> list[str]:

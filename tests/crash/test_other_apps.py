@@ -4,12 +4,15 @@ import json
 import signal
 import subprocess
 import sys
+from functools import partial
 from importlib.util import find_spec
 
 import pytest
-from django.db import connections
+from django.db import connection, connections
 
+from django_leasequeue.models import Job
 from tests.support import documents
+from tests.support.databases.catalog import read_catalog
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import DEADLINE, worker_environment
 from tests.support.processes import ROOT
@@ -20,6 +23,11 @@ pytestmark = [
         not find_spec("cachalot"), reason="Requires the `other-apps` extra"
     ),
 ]
+DISPATCH_FOR_TWO_TENANTS = """
+from tests.other_apps.multitenant_tasks import switch_tenant
+switch_tenant.dispatch("first")
+switch_tenant.dispatch("second")
+"""
 
 
 @pytest.fixture(params=["cachalot", "cacheops"])
@@ -104,3 +112,27 @@ def test_w303_names_the_auditlog_setting(check):
 def test_documented_settings_pass_the_checks(check):
     page = (ROOT / "docs/reference/other_apps.md").read_text()
     assert "no issues" in check("\n".join(documents.blocks("python", page)))
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="Uses PostgreSQL")
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_django_multitenant():
+    with scratch_database() as alias:
+        expected = read_catalog(connections[alias])
+    with scratch_database(migrated=False) as alias:
+        names = json.dumps({"default": connections[alias].settings_dict["NAME"]})
+        environment = {
+            "DJANGO_SETTINGS_MODULE": "tests.other_apps.multitenant_settings",
+            "LEASEQUEUE_TEST_NAMES": names,
+        }
+        manage = partial(run_steps, environment, module="django")
+        manage("migrate")
+        assert read_catalog(connections[alias]) == expected
+
+        manage("shell", "-c", DISPATCH_FOR_TWO_TENANTS)
+        manage("runjobs", "--drain", "--threads=1")
+        outcomes = Job.objects.using(alias).values_list("status", "result")
+        assert list(outcomes) == [("succeeded", None)] * 2
+
+        manage("migrate", "leasequeue", "zero")
+        assert read_catalog(connections[alias]) == {}
