@@ -19,6 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.job_ids import check_job_ids
+from django_leasequeue.checks.pgpool import check_pgpool
 from django_leasequeue.concurrency import get_job_limits, limits_to_column_values
 from django_leasequeue.conf import conf
 from django_leasequeue.db.queries.bounded_reads import (
@@ -49,6 +50,7 @@ _MAX_QUEUES, _BATCH_SIZE = 200, 500
 
 def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
     """Query a database, and yield check messages about this app's tables and their rows."""
+    yield from check_pgpool(connections[alias])
     unapplied = get_unapplied_migrations(alias)
     if unapplied:
         yield make_check_message(

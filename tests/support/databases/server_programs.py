@@ -86,6 +86,13 @@ def find_pgbouncer():
     return Program("pgbouncer", path, "")
 
 
+def find_pgpool():
+    """Return the Program for Pgpool-II, or raise ServerMissing."""
+    if path := _find_on_path("pgpool"):
+        return Program("pgpool", path, "")
+    raise ServerMissing("Pgpool-II is not installed")
+
+
 def find_promtool():
     """Return the path of Prometheus' promtool, or None if it is not installed."""
     private = install_dir("prometheus") / "bin"

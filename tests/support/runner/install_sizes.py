@@ -11,6 +11,7 @@ SYSTEM_MEGABYTES = {
     "mariadb": 70,
     "mysqlclient's build tools": 300,
     "pgbouncer": 80,
+    "pgpool": 80,
     "postgres": 340,
     "python3-venv": 5,
     "wine": 1200,  # Includes a private Python for Windows.

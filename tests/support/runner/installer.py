@@ -80,6 +80,8 @@ class Installer:
                 tools["promtool"] = system_packages.ensure_promtool
             if env.has("postgres") and env.runs_pytest:
                 tools["pgbouncer"] = system_packages.ensure_pgbouncer
+            if env.has("all", "postgres"):
+                tools["pgpool"] = system_packages.ensure_pgpool
             if runs_everything or (env.has("full", "sqlite") and wants_browser):
                 tools["chromium"] = system_packages.ensure_browser
             if runs_everything or any(WINE_TESTS in path for path in paths):

@@ -67,16 +67,25 @@ def ensure_server(name, *, install=True):
 
 def ensure_pgbouncer(*, install=True):
     """Return the Program for PgBouncer, installing it if needed, or raise ServerMissing."""
+    return _ensure_pooler(server_programs.find_pgbouncer, "pgbouncer", install)
+
+
+def ensure_pgpool(*, install=True):
+    """Return the Program for Pgpool-II, installing it if needed, or raise ServerMissing."""
+    return _ensure_pooler(server_programs.find_pgpool, "pgpool2", install)
+
+
+def _ensure_pooler(find, package, install):
     try:
-        return server_programs.find_pgbouncer()
+        return find()
     except ServerMissing as missing:
         if not install:
             raise
         try:
-            bootstrap.apt_install(["pgbouncer"], "test behind a pooler")
+            bootstrap.apt_install([package], "test behind a pooler")
         except CannotInstall as error:
             raise ServerMissing(f"{missing}; {error}") from None
-    return server_programs.find_pgbouncer()
+    return find()
 
 
 def ensure_browser(*, install=True):

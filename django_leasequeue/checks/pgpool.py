@@ -1,0 +1,56 @@
+"""A system check for Pgpool-II, which by default sends some reads to standbys."""
+
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from django.core.checks import CheckMessage
+from django.db import Error
+
+from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.servers import fetch_rows
+from django_leasequeue.db.derived_connections import open_derived_cursor
+
+# Pgpool-II picks a random server for each session's reads.
+_SAMPLE_SIZE = 10
+# Pgpool-II passes on a real session id, so only the ports reliably reveal it as a proxy.
+_STANDBYS_BEHIND_PROXY_SQL = """
+SELECT 1 FROM pg_stat_replication
+WHERE (INET_CLIENT_PORT(), CURRENT_SETTING('port')::int) IS DISTINCT FROM (%s, %s)
+"""
+
+
+def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
+    """Warn if Pgpool-II sends a database's reads to a standby."""
+    # A failed statement would break the caller's transaction.
+    if connection.vendor != "postgresql" or not connection.get_autocommit():
+        return
+    with suppress(Error, connection.Database.Error):
+        if not _has_standbys_behind_proxy(connection):
+            return
+        # Without Pgpool-II, this raises an error, which the server logs.
+        fetch_rows(connection, "SHOW pool_version")
+        if any(_new_session_reads_standby(connection) for _ in range(_SAMPLE_SIZE)):
+            yield make_check_message(
+                "W133",
+                f"Pgpool-II sends reads of database {connection.alias!r} to a standby. "
+                "While the standby lags, cancellations are missed and jobs are held up.",
+                "Turn off load_balance_mode, or send the project's application_name to "
+                "the primary with app_name_redirect_preference_list.",
+            )
+
+
+def _has_standbys_behind_proxy(connection: Any) -> bool:
+    driver = connection.connection
+    with socket.fromfd(driver.fileno(), socket.AF_INET6, socket.SOCK_STREAM) as copy:
+        address = copy.getsockname()  # This is empty for a Unix socket.
+    ports = address[1] if address else None, driver.info.port
+    return bool(fetch_rows(connection, _STANDBYS_BEHIND_PROXY_SQL, *ports))
+
+
+def _new_session_reads_standby(connection: Any) -> bool:
+    with open_derived_cursor(connection, timeout=5) as cursor:
+        # Pgpool-II would send the volatile PG_IS_IN_RECOVERY() to the primary.
+        cursor.execute("SELECT CURRENT_SETTING('in_hot_standby')")
+        return cursor.fetchone()[0] == "on"
