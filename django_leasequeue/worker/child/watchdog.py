@@ -119,6 +119,8 @@ class StallDetector:
                 timer.database_call_seconds += seconds
             elif not any(get_module_name(frame) in ("bdb", "pdb") for frame in stack):
                 timer.seconds_outside_database += seconds
+        # The frames include this one, and that cycle would keep the variables of tasks alive.
+        del frames
         return failing + [
             watched
             for watched, timer in self._timers_by_watch.items()
