@@ -361,6 +361,8 @@ def dispatch_with_dedup(
             if db.is_lock_timeout(error, connection) or (
                 not db.in_transaction(connection) and db.is_transient(error, connection)
             ):
+                if db.has_unfinished_iterator(connection):
+                    raise _build_conflict_error(batch, db.ITERATOR_HINT) from error
                 raise _build_conflict_error(
                     batch,
                     "it timed out waiting for a lock, which an open transaction may hold on "

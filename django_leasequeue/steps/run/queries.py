@@ -2,17 +2,25 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any
 
 from django.apps import apps
 
 from django_leasequeue import clock
+from django_leasequeue.db.sqlite_iterators import check_not_blocking_writers
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
-from django_leasequeue.steps.run.generators import WaitGenerator
+from django_leasequeue.steps.run.generators import (
+    WaitGenerator,
+    call_sync,
+    with_timeout,
+)
 
 # While a run waits for the database, it checks at this interval whether it has lost its lease.
 _LEASE_CHECK_SECONDS = 0.2
+# At this interval, the run checks whether it is waiting for a lock of its own task.
+_DEADLOCK_CHECK_SECONDS = 2.0
 # Bounds of the exponential backoff while the job's row is locked.
 _INITIAL_BACKOFF_SECONDS = 0.01
 _MAX_BACKOFF_SECONDS = 1.0
@@ -101,7 +109,7 @@ class StepQueries:
             pause = min(pause * 2, _MAX_BACKOFF_SECONDS)
 
     def _retry(self, submit: Callable[[], Future[Any]]) -> WaitGenerator:
-        rejections = 0
+        rejections, checked_at = 0, clock.now()
         while True:
             future = submit()
             while not future.done():
@@ -109,6 +117,12 @@ class StepQueries:
                 if not future.done() and self.context.lease_lost:
                     future.cancel()
                     self._raise_if_lease_lost()
+                if (
+                    not future.done()
+                    and clock.now() - checked_at > _DEADLOCK_CHECK_SECONDS
+                ):
+                    yield from self._raise_if_blocked_by_task()
+                    checked_at = clock.now()
             try:
                 return future.result()
             except JobRunAborted as error:
@@ -133,6 +147,13 @@ class StepQueries:
             # This future never completes, so the wait is a plain sleep.
             yield Future(), min(remaining, _LEASE_CHECK_SECONDS)
         self._raise_if_lease_lost()
+
+    def _raise_if_blocked_by_task(self) -> WaitGenerator:
+        if (connection := self.context.connection) and connection.vendor == "sqlite":
+            check = call_sync(check_not_blocking_writers, connection.alias)
+            # The database thread of an async task may be busy with a parallel step.
+            with suppress(TimeoutError):
+                yield from with_timeout(check, _LEASE_CHECK_SECONDS)
 
     def _raise_if_lease_lost(self) -> None:
         reason = self.context.lost_why

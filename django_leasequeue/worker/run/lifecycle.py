@@ -10,6 +10,7 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Outcome, Succeeded
 from django_leasequeue.tasks import origins, registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.tracebacks import clear_traceback_locals
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.tasks.values.arguments import (
     may_have_annotated_values,
@@ -140,6 +141,9 @@ class RunLifecycle:
         self._patches.__exit__(None, None, None)
         self._logging.__exit__()
         self.context.limit.end()
+        if self.context.step_error is not None:
+            # A cursor among the task's variables could keep SQLite from storing the outcome.
+            clear_traceback_locals(self.context.step_error)
 
 
 def prepare_run(job: ClaimedJob, context: JobContext) -> RunLifecycle | Outcome:

@@ -15,7 +15,7 @@ from tests.support.factories import JobFactory
 from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/guide/database.md").read_text()
-SQLITE, POOLER, _ = documents.blocks("python", PAGE)
+SQLITE, _, POOLER, _ = documents.blocks("python", PAGE)
 
 
 def test_check(manual):
