@@ -128,7 +128,7 @@ def register_task(
     transaction that stores the outcome, and again after a rollback. An interrupted run
     skips that function. If the function raises, the job fails, and the hook is called once
     more. After a kill at the timeout, both calls follow the stored failure, and happen at
-    most once.
+    most once. Likewise, another process calls the hook after a termination.
     """
     keywords: dict[str, Any] = {**options, "before_outcome": before_outcome}
     task_options = TaskOptions(

@@ -102,6 +102,7 @@ class Killed(TypedDict):
     error: dict[str, Any] | None
     wait: float | None
     identity: NotRequired[str | None]
+    released: NotRequired[bool]
 
 
 JobControl = Renewed | Lost | Cancel | Terminate | StackRequest | Killed

@@ -235,6 +235,12 @@ def announce_jobs(context: JobContext, job_ids: list[int]) -> None:
     _announce([*get_jobs().filter(status="cancelled").in_bulk(job_ids).values()])
 
 
+def announce_if_terminated(job_id: int) -> None:
+    """Announce a job if it was cancelled after the end of the process that ran its task."""
+    if job := get_jobs().filter(pk=job_id, status="cancelled").first():
+        announce_revoked(_get_message(job), job.queue, terminated=True, has_ended=True)
+
+
 def announce_revoked(
     message: TaskMessage,
     queue: str,

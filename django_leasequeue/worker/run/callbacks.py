@@ -245,6 +245,8 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
                 if isinstance(run, KilledRun):
                     # The supervisor has stored this outcome, and can't call the hook.
                     call_before_outcome(ended, ended.stored_outcome, is_stored=True)
+                    if run.was_released:
+                        return
                 run_callbacks(
                     ended.job, ended.task, ended.stored_outcome, self._database
                 )
@@ -384,7 +386,8 @@ def call_before_outcome(
         return None
     try:
         if not isinstance(outcome, Failed):
-            return hook(run.context, None)
+            with hook_environment(job) if is_stored else nullcontext():
+                return hook(run.context, None)
         with hook_environment(job), LoggingForJob(job):
             write = hook(run.context, build_ended_run(job, outcome))
             if write is not None and is_stored:

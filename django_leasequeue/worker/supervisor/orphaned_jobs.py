@@ -9,6 +9,7 @@ from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.states import Status
 from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.interruption.programs import start_ending_programs
@@ -72,7 +73,7 @@ class OrphanedJobs:
         self.cancelled_job_ids: set[int] = set()
         # The ids of the released jobs that were treated as crashed.
         self.crashed_job_ids: set[int] = set()
-        # Jobs that have been recorded as timed out, but not yet passed to the
+        # Jobs that have been timed out or cancelled, but not yet passed to the
         # supervisor, which has their callbacks called.
         self._unreported_killed_runs: list[KilledRun] = []
         self._timed_out_runs = list(timed_out_runs)
@@ -224,7 +225,11 @@ class OrphanedJobs:
         ended = jobs.filter(
             pk__in=self.released_job_ids - before, status=Status.CANCELLED
         )
-        self.cancelled_job_ids.update(ended.values_list("pk", flat=True))
+        for pk, job_round in ended.values_list("pk", "round"):
+            self.cancelled_job_ids.add(pk)
+            if pk in started:
+                killed = KilledRun(pk, job_round, Cancelled(), was_released=True)
+                self._unreported_killed_runs.append(killed)
         return held_rows.exists()
 
     def _get_jobs_not_blamed_for_stall(

@@ -5,6 +5,7 @@ import re
 import signal
 
 import pytest
+from celery import chord
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from django.test import RequestFactory
 
@@ -147,6 +148,31 @@ def test_terminating_a_job_revokes_its_task_and_fails_a_slow_neighbour(
 
     assert get_error(neighbour) is WorkerLostError
     assert runaway.state == "REVOKED"
+
+
+@pytest.mark.parametrize("backend", ["file://{}", "leasequeue://"])
+def test_terminating_a_job_reports_its_task_and_fails_its_chord(
+    celery_worker, configure, announcement, tmp_path, backend
+):
+    configure(result_backend=(url := backend.format(tmp_path)))
+    body = chord([add.s(1, 2), wait.s(announcement.path, "a")], add.si(1, 2)).delay()
+    runaway = body.parent.results[1]
+    worker = celery_worker(
+        "--processes=1",
+        "--drain",
+        celery=worker_tasks.SETTINGS | {"CELERY_RESULT_BACKEND": url},
+        env={"PRINT_ENDS_OF_TASKS": "1"},
+    )
+    announcement.wait()
+
+    (job := get_job(runaway)).cancel(terminate=True)
+
+    assert worker.wait() == 0
+    assert runaway.state == "REVOKED"
+    assert worker.output.count("task_revoked with terminated=True") == 1
+    assert f"job_settled for {job.pk}." not in worker.output
+    run_all()
+    assert body.state == "FAILURE"
 
 
 @pytest.mark.slow

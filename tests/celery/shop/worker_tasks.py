@@ -7,8 +7,10 @@ from unittest import mock
 
 from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
+from django.dispatch import receiver
 
 from django_leasequeue.contrib.celery.run import limits
+from django_leasequeue.signals import job_settled
 from tests.celery.shop.celery import app
 from tests.support.helpers import DEADLINE
 from tests.tasks import _append, announce_then_wait
@@ -21,6 +23,17 @@ SETTINGS = {"CELERY_IMPORTS": [__name__]}
 def print_signal(signal, **kwargs):
     # One write, so that another process's output can't come before the line break.
     os.write(1, f"{signal.name} in {os.getpid()}\n".encode())
+
+
+if os.environ.get("PRINT_ENDS_OF_TASKS"):
+
+    @signals.task_revoked.connect(weak=False)
+    def print_revoked(terminated, **kwargs):
+        os.write(1, f"task_revoked with {terminated=}\n".encode())
+
+    @receiver(job_settled, weak=False)
+    def print_settled(claimed, **kwargs):
+        os.write(1, f"job_settled for {claimed.id}.\n".encode())
 
 
 @app.task(shared=False)

@@ -304,6 +304,8 @@ def finish_run(
 ) -> Callable[[], None] | None:
     """Return the writes for a job's outcome. This is each counterpart's before_outcome."""
     run = _runs.pop(context, None)
+    if run is None and failure is None:
+        control.announce_if_terminated(context.job_id)
     # A timeout or an open transaction fails the job even after Celery has reported a
     # success or a retry. The errbacks then take the place of the held sends.
     if failure is not None and (run is None or not run.is_reported):
