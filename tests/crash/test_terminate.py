@@ -20,6 +20,11 @@ from tests.support.job_rows import row
 from tests.support.processes import is_alive
 from tests.support.tasks import callback_tasks, runaway_tasks, worker_tasks
 from tests.support.tasks.runaway_tasks import SETTINGS
+from tests.support.time_limits import SlowStatement
+
+needs_server = pytest.mark.skipif(
+    connection.vendor == "sqlite", reason="No cancel can be stored during a write"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -142,6 +147,62 @@ def test_drain_runs_a_job_that_waited_for_a_terminated_suspect(worker, announcem
     assert process.wait() == 0
     assert row(job)["status"] == Status.CANCELLED
     assert row(waiting)["status"] == Status.SUCCEEDED
+
+
+def assert_was_terminated(job):
+    wait_for_status(job, Status.CANCELLED)
+    assert (row(job)["errors"], get_release_reasons(job)) == ([], ["terminated"])
+
+
+@needs_server
+@pytest.mark.server
+@pytest.mark.parametrize(("timeout", "alias"), [(3600, "default"), (None, "other")])
+def test_query_does_not_outlive_its_process(worker, timeout, alias):
+    with SlowStatement(alias) as slow:
+        task = runaway_tasks.update.using(timeout=timeout)
+        job = task.dispatch(slow.row.pk, alias).job
+        worker()
+        slow.wait_until_running()
+        job.cancel(terminate=True)
+        assert_was_terminated(job)
+        eventually(lambda: not slow.is_running())
+    assert Effect.objects.using(alias).get().name == "unchanged"
+
+
+@needs_server
+@pytest.mark.server
+def test_query_and_its_locks_end_while_a_neighbours_query_goes_on(worker):
+    first = Effect.objects.create()
+    with SlowStatement() as slow, SlowStatement("other") as spared:
+        job = runaway_tasks.update_in_transaction.dispatch(slow.row.pk, first.pk).job
+        other = runaway_tasks.update_once.dispatch(spared.row.pk, "other").job
+        worker()
+        slow.wait_until_running()
+        spared.wait_until_running()
+        job.cancel(terminate=True)
+        eventually(lambda: not slow.is_running())
+        assert Effect.objects.filter(pk=first.pk).update(name="unlocked")
+        assert row(job)["status"] == Status.RUNNING
+    assert_was_terminated(job)
+    assert row(other)["status"] == Status.SUCCEEDED
+    assert not Effect.objects.filter(name="changed").exists()
+
+
+@needs_server
+@pytest.mark.server
+def test_query_of_an_async_job_is_cancelled_in_a_process_that_stays(worker):
+    with SlowStatement() as slow:
+        job = runaway_tasks.update_async.dispatch(slow.row.pk).job
+        process = worker()
+        slow.wait_until_running()
+        job.cancel(terminate=True)
+        assert_was_terminated(job)
+        assert not slow.is_running()
+    assert {effect.name for effect in Effect.objects.all()} == {
+        "unchanged",
+        "cleaned up",
+    }
+    assert "is restarting" not in process.output
 
 
 def test_task_that_holds_the_gil_is_killed(worker, announcement):

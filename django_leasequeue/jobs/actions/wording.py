@@ -87,7 +87,7 @@ TERMINATION_WARNING = gettext_noop(
     "job is async and cancelling its coroutine ends all of its work. The other jobs "
     "in a replaced process get the shutdown timeout to finish, and are then interrupted and run "
     "again. Celery tasks without acks_late, and tasks that refuse to be redelivered, fail "
-    "instead."
+    "instead. The worker tries to cancel a terminated job's query, but it may still commit."
 )
 RETRY = Action(
     gettext_noop("Retry"),

@@ -42,13 +42,16 @@ def read_identity(connection: BaseDatabaseWrapper) -> Identity:
     if connection.connection not in identities_by_driver:
         with connection.cursor() as cursor:
             cursor.execute(IDENTITY_SQL[connection.vendor])
-            server, real_id = cursor.fetchone()
-        driver, is_mysql = connection.connection, connection.vendor == "mysql"
-        given_id = driver.thread_id() if is_mysql else driver.info.backend_pid
-        identities_by_driver[driver] = Identity(
-            server, given_id, given_id == real_id, f"/* leasequeue {uuid4().hex} */"
-        )
+            store_identity(connection.vendor, connection.connection, *cursor.fetchone())
     return identities_by_driver[connection.connection]
+
+
+def store_identity(vendor: str, driver: Any, server: str, real_id: int) -> None:
+    """Remember a driver connection's answer to IDENTITY_SQL."""
+    given_id = driver.thread_id() if vendor == "mysql" else driver.info.backend_pid
+    identities_by_driver[driver] = Identity(
+        server, given_id, given_id == real_id, f"/* leasequeue {uuid4().hex} */"
+    )
 
 
 def get_pool_mode(

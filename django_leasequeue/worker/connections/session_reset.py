@@ -31,7 +31,11 @@ from django_leasequeue.private_api.postgresql import (
     get_notice_and_notify_lists,
     has_used_named_cursors,
 )
-from django_leasequeue.worker.connections.proxies import get_pool_mode
+from django_leasequeue.worker.connections.proxies import (
+    IDENTITY_SQL,
+    get_pool_mode,
+    store_identity,
+)
 
 # Attributes of the drivers' connections that affect all later cursors and transactions.
 _DRIVER_ATTRIBUTES_TO_RESTORE = (
@@ -238,11 +242,13 @@ class _MySQLSessionResetter(SessionResetter):
             # A proxy such as Vitess may acknowledge a reset, yet keep this variable.
             cursor.execute("SET @leasequeue_used = 1")
             cursor.execute(
-                "SELECT @@GLOBAL.init_connect, DATABASE(), CURRENT_ROLE(), "
+                f"{IDENTITY_SQL['mysql']}, @@GLOBAL.init_connect, DATABASE(), CURRENT_ROLE(), "
                 "@@character_set_client, @@collation_connection, @@sql_mode "
                 "/*M! , @@max_statement_time */"  # MariaDB takes it from the account.
             )
-            row = cursor.fetchone()
+            server, session_id, *row = cursor.fetchone()
+        # This lets a termination cancel statements, at no cost of a round trip.
+        store_identity("mysql", driver, server, session_id)
         init_connect, self._database, self._role, *self._variables = row
         self._needs_init_connect = bool(_SET_CHARACTER_SET.sub("", init_connect or ""))
         self._is_reset_verified = False

@@ -1,4 +1,4 @@
-"""Cancel the SQL statements of a task that has timed out or is interrupted.
+"""Cancel the SQL statements of a task that has timed out, or is interrupted or terminated.
 
 Raising JobTimeout in the task is not enough. A thread that waits for the database can't
 be interrupted, and the server finishes a statement even after its client has died.
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Any
 
-from django.db import connections
+from django.db import OperationalError, connections
 from django.db.backends.signals import connection_created
 
 from django_leasequeue import clock
@@ -61,8 +61,7 @@ _BEFORE_SNAPSHOT_RE = re.compile(
 
 class _ThreadState(threading.local):
     # A function that is called with each connection that this thread opens, so that its
-    # statements can be cancelled on a timeout. None unless the thread is running a task
-    # with a time limit.
+    # statements can be cancelled. None outside track_connections().
     register_connection: Callable[[Any], None] | None = None
     # The object that this function belongs to.
     canceller: "StatementCanceller | None" = None
@@ -88,11 +87,15 @@ def inherit_connection_tracking() -> contextlib.AbstractContextManager[None]:
 
 
 class StatementCanceller:
-    """Cancels the SQL statements of one run when it times out.
+    """Cancels the SQL statements of one run when it times out or is terminated.
 
     `on_session()` is called whenever the run starts using another database session.
     `may_query` must be false if tracking begins while the task may be using a connection.
     """
+
+    #: Whether to send only the task's own SQL: no query for a session's id, and no tags.
+    is_passive = False
+    _is_terminated = False
 
     def __init__(self, on_session: Callable[[], None], may_query: bool = True) -> None:
         self._on_new_session, self._may_query = on_session, may_query
@@ -145,6 +148,7 @@ class StatementCanceller:
                     with StallDetectionPause():
                         self._wait_for_cancel_request(connection)
                     self._unpatch_close_callbacks.pop(connection)()
+                self._unidentified_connections.discard(connection)
                 with contextlib.suppress(ValueError):
                     get_execute_wrappers(connection).remove(self._execute_wrapper)
 
@@ -202,6 +206,27 @@ class StatementCanceller:
             self._rejects_new_statements = True
             self.cancel()
 
+    def terminate(self) -> None:
+        """Cancel the running statements, and halt their threads until the process exits."""
+        self._is_terminated = True
+        self.cancel()
+
+    def cancel_before_exit(self) -> None:
+        """Cancel the running statements, allow no further ones, and wait for the server."""
+        self._rejects_new_statements = True
+        self.cancel()
+        self._wait_for_cancel_request(None)
+
+    def _halt_if_terminated(self, connection: Any) -> None:
+        # Given an exception, the task might repeat the statement, or report a failure.
+        if self._is_terminated:
+            self._rejects_new_statements = True
+            # The process waits for its other jobs, which may need the transaction's locks.
+            with contextlib.suppress(Exception):
+                connection.connection.rollback()
+            while True:
+                time.sleep(_POLL_INTERVAL_SECONDS)
+
     def _get_open_connections(self) -> list[Any]:
         tracked = [
             connection
@@ -224,6 +249,7 @@ class StatementCanceller:
 
     def _identify(self, connection: Any, may_query: bool) -> None:
         self._unidentified_connections.discard(connection)
+        may_query = may_query and not self.is_passive
         session = identify_session(connection, may_query)
         if session is None and not may_query:
             self._unidentified_connections.add(connection)
@@ -251,19 +277,28 @@ class StatementCanceller:
         context: dict[str, Any],
     ) -> Any:
         connection = context["connection"]
-        if connection in self._unidentified_connections and (
-            connection.vendor == "mysql" or not _BEFORE_SNAPSHOT_RE.search(str(sql))
+        if (
+            not self.is_passive
+            and connection in self._unidentified_connections
+            and (
+                connection.vendor == "mysql" or not _BEFORE_SNAPSHOT_RE.search(str(sql))
+            )
         ):
             self._identify(connection, may_query=True)
         try:
             self._executing_connections.add(connection)
             self._wait_for_cancel_request(connection)
             if self._rejects_new_statements:
+                self._halt_if_terminated(connection)
                 raise JobTimeout
             try:
-                return execute(tag_statement(connection, sql), params, many, context)
+                sql = sql if self.is_passive else tag_statement(connection, sql)
+                return execute(sql, params, many, context)
             finally:
                 self._wait_for_cancel_request(connection)
+        except OperationalError:
+            self._halt_if_terminated(connection)
+            raise
         finally:
             self._executing_connections.discard(connection)
 
@@ -291,6 +326,7 @@ class StatementCanceller:
             if (
                 connection.vendor == "mysql"
                 and connection in self._unidentified_connections
+                and not self.is_passive
             ):
                 continue  # The run has sent no statement on this connection.
             try:
@@ -329,9 +365,9 @@ def _unpatch_connection_close(connection: Any, original_close: Any) -> None:
 
 
 def log_cancel_failure(alias: str, error: Exception) -> None:
-    """Warn that a statement of a timed-out run may still be running."""
+    """Warn that a statement of an interrupted run may still be running."""
     logger.warning(
-        "Could not cancel the statement of a timed-out run on database %r. It may still be "
+        "Could not cancel the statement of an interrupted run on database %r. It may still be "
         "running: %s",
         alias,
         error,

@@ -70,6 +70,9 @@ class TimeoutPolicy:
         """Return the time limit for a run of the job."""
         seconds = None if task is None else task.get_timeout(job.queue, job.timeout)
         if task is None or seconds is None:
+            if self.supervisor_link.is_supervised:
+                # A termination has to find the run's statements.
+                return RunTimeLimit(None, self.deadline_thread)
             return NO_TIME_LIMIT
         return _SupervisedTimeLimit(seconds, self, job, task)
 

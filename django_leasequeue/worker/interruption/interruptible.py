@@ -22,7 +22,7 @@ class InterruptibleBlock(BlockInterrupter):
     """A `with` block in which other threads can raise exceptions by calling request().
 
     `on_interrupt()` is called just before each exception is sent. `canceller` is that of
-    the run's time limit, if it has one. Call close() when the task has ended, since an
+    the run, if it has one. Call close() when the task has ended, since an
     exception can keep __exit__() from running.
     """
 
@@ -33,6 +33,7 @@ class InterruptibleBlock(BlockInterrupter):
         self._statement_canceller = canceller or StatementCanceller(
             lambda: None, may_query=False
         )
+        self._statement_canceller.is_passive = False
         self._connection_tracking: AbstractContextManager[None] | None = None
         self._unsent_errors: deque[BaseException] = deque()
         # The first request() acquires this lock and starts the thread. It is never released.

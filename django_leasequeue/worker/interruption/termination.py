@@ -41,6 +41,8 @@ def _cancel_task(context: JobContext) -> None:
     context.end()
     # A second cancellation would cut short the task's cleanup after its timeout.
     if not context.limit.was_interrupted:
+        if canceller := context.limit.statement_canceller:
+            canceller.cancel()
         context.main_task.cancel("Its job was terminated.")
 
 

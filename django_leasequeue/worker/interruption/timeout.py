@@ -132,7 +132,12 @@ class RunTimeLimit:
         # Where the task was at the deadline. None before then, and empty if unknown.
         self.stack_at_deadline: Sequence[FrameLocation] | None = None
         self._interrupter: ThreadInterrupter | CoroutineInterrupter | None = None
-        self._statement_canceller = StatementCanceller(self._on_database_session_opened)
+        self._can_cancel_statements = deadlines is not None
+        # Without a timeout, avoid the reference cycle, which is slow to garbage collect.
+        self._statement_canceller = StatementCanceller(
+            (lambda: None) if seconds is None else self._on_database_session_opened
+        )
+        self._statement_canceller.is_passive = seconds is None
         self._has_cancelled_statements = self._has_run_ended = False
         # The run's job, until check() has ended its programs.
         self._program_owner: ClaimedJob | None = None
@@ -144,8 +149,8 @@ class RunTimeLimit:
 
     @property
     def statement_canceller(self) -> StatementCanceller | None:
-        """The object that cancels the run's statements, or None if no limit is enforced."""
-        return None if self._deadline_thread is None else self._statement_canceller
+        """The object that cancels the run's statements, if anything may ask for that."""
+        return self._statement_canceller if self._can_cancel_statements else None
 
     def start(self) -> None:
         """Start the time limit by computing and scheduling the deadline."""
@@ -157,12 +162,9 @@ class RunTimeLimit:
             self._deadline_thread.add(self, self.deadline)
 
     def track_connections(self) -> AbstractContextManager[None]:
-        """Return a context manager that cancels this thread's statements at the deadline."""
-        return (
-            _NULL_CONTEXT
-            if self._deadline_thread is None
-            else self._statement_canceller.track_connections()
-        )
+        """Return a context manager in which this thread's statements can be cancelled."""
+        canceller = self.statement_canceller
+        return canceller.track_connections() if canceller else _NULL_CONTEXT
 
     def call_with_timeout(self, function: Callable[[], Any]) -> Any:
         """Call `function` and return its result, raising JobTimeout in it at the deadline."""
@@ -263,5 +265,5 @@ class RunTimeLimit:
         """Called once when the run has ended."""
 
 
-#: The time limit object that all runs without a timeout share. It is never modified.
+#: The time limit object that runs with no timeout and no supervisor share. It is never modified.
 NO_TIME_LIMIT = RunTimeLimit(None)

@@ -8,12 +8,14 @@ from django.conf import settings as django_settings
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.models import User
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.urls import clear_url_caches
 
+from django_leasequeue import Dedup
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
+from tests import tasks
 from tests.manual.shop import append_to_module
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread
@@ -36,6 +38,9 @@ def send_newsletter(customer_id):
 @task(queue="mail")
 def send_receipt():
     pass
+"""
+UPLOAD_TASKS = """\
+from tests.tasks import announce_then_wait as import_upload, record_effect as delete_upload
 """
 WORKER_SETTINGS = """\
 from tests.settings import *
@@ -88,6 +93,32 @@ def test_runaway_job(page, worker_process, announcement):
     page.run("A runaway job")
     eventually(lambda: Job.objects.get().status == "cancelled")
     assert not is_alive(pid)
+
+
+@uses_worker
+def test_cleanup_and_new_dispatch_after_a_termination(
+    page, worker_process, announcement
+):
+    append_to_module("tasks", UPLOAD_TASKS)
+    page.run("Cleaning up after a cancel")
+    upload = page.shell["job"]
+    Job.objects.filter(pk=upload.pk).update(args=[announcement.path])
+    task = tasks.announce_then_wait
+    holder = task.using(dedup="k").dispatch(announcement.path).job
+    worker_process()
+    pid, _ = announcement.wait(), announcement.wait()
+
+    with transaction.atomic():
+        upload.cancel(terminate=True)
+        holder.cancel(terminate=True)
+        for dedup, outcome in ("k", "skipped"), (Dedup("k", rerun=True), "rerun"):
+            assert (
+                task.using(dedup=dedup).dispatch(announcement.path).outcome == outcome
+            )
+
+    assert announcement.wait() != pid
+    statuses = Job.objects.order_by("pk").values_list("status", flat=True)
+    eventually(lambda: [*statuses.all()] == ["cancelled", "succeeded", "running"])
 
 
 def test_backlog_of_a_task(page):

@@ -1,12 +1,15 @@
 """Test tasks that have no time limit, never end, and never check for cancellation.
 
-Each task announces the id of its process at `path`, a helpers.Announcement.
+A task announces the id of its process at `path`, a helpers.Announcement.
 """
 
 import asyncio
 import os
 import subprocess
 import time
+from contextlib import suppress
+
+from django.db import transaction
 
 from django_leasequeue import task
 from tests.models import Effect
@@ -63,6 +66,35 @@ def write_and_sleep(path):
 def sleep_in_second_step(context, path):
     context.step("first", str, 1)
     context.step("second", sleep, path)
+
+
+@task(max_attempts=5)
+def update(pk, alias="default"):
+    """Update a row that the test has locked, and try again after any exception."""
+    while True:
+        with suppress(BaseException):
+            return update_once(pk, alias)
+
+
+@task
+def update_once(pk, alias):
+    return Effect.objects.using(alias).filter(pk=pk).update(name="changed")
+
+
+@task
+def update_in_transaction(pk, first_pk):
+    with transaction.atomic():
+        Effect.objects.filter(pk=first_pk).delete()
+        with transaction.atomic():
+            update(pk)
+
+
+@task
+async def update_async(pk):
+    try:
+        await Effect.objects.filter(pk=pk).aupdate(name="changed")
+    finally:
+        await Effect.objects.acreate(name="cleaned up")
 
 
 def _announce(path, pid):

@@ -180,6 +180,24 @@ def test_unused_connection_is_not_reported_as_uncancellable():
     log.assert_not_called()
 
 
+@pytest.mark.parametrize("is_identified", [False, True])
+def test_passive_canceller_sends_only_the_tasks_own_sql(request, is_identified):
+    connections.close_all()
+    if connection.vendor == "postgresql":
+        request.getfixturevalue("proxy")
+    connection.ensure_connection()
+    identify_session(connection, may_query=is_identified)
+    canceller, spy = StatementCanceller(lambda: None), mock.Mock()
+    canceller.is_passive = True
+    with (
+        connection.cursor() as cursor,
+        connection.execute_wrapper(spy),
+        canceller.track_connections(),
+    ):
+        cursor.execute("SELECT 1")
+    assert [call.args[1] for call in spy.call_args_list] == ["SELECT 1"]
+
+
 def test_statements_of_a_direct_connection_are_not_tagged():
     identify_session(connection)
     assert tag_statement(connection, "SELECT 1") == "SELECT 1"
