@@ -177,10 +177,9 @@ class HealthView(MonitoringView):
     limits: Any = classproperty(lambda cls: monitoring.Limits())
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
-        if self.database:
-            result = monitoring.health(database, self.limits)
-        else:
-            result = routed_health.check_routed_queues(database, self.limits)
+        result = monitoring.health(database, self.limits)
+        if not self.database:
+            result = routed_health.add_routed_queues(result, self.limits)
         error_status = HTTPStatus.SERVICE_UNAVAILABLE
         return result.as_dict(), HTTPStatus.OK if result.is_well else error_status
 

@@ -14,6 +14,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q, QuerySet
 
+from django_leasequeue.db import routing
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.jobs.search import find_newest_matches
@@ -30,7 +31,6 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.queues.queue_selection import (
-    get_routed_queue_warnings,
     get_unknown_queue_warnings,
 )
 from django_leasequeue.states import FINAL, Status
@@ -180,10 +180,9 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
     arguments = context.arguments
     if arguments["task"] is not None:
         warn_about_unknown_task(context, arguments["task"])
-    queues = [] if arguments["queue"] is None else [arguments["queue"]]
-    is_routed = warn_about_routed_queues(context, queues)
-    if queues and not is_routed:
-        for text in get_unknown_queue_warnings(queues, context.jobs):
+    if arguments["queue"] is not None:
+        warn_about_routed_queue(context, arguments["queue"])
+        for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
             context.stderr.write_text(text)
     if arguments["error"] is not None:
         context.stderr.write_text(
@@ -192,22 +191,24 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
         )
 
 
-def warn_about_routed_queues(context: CommandContext, names: list[str]) -> bool:
-    """Name the queues in other databases, unless --database was given. Return True if any."""
-    if context.arguments["database"]:
-        return False
-    warnings = get_routed_queue_warnings(names, context.database)
-    for text in warnings:
-        context.stderr.write_text(text)
-    return bool(warnings)
+def warn_about_routed_queue(context: CommandContext, queue: str) -> None:
+    """Warn if a router keeps the queue in another database, unless --database was given."""
+    alias = routing.get_other_database(queue, context.database)
+    if alias and not context.arguments["database"]:
+        context.stderr.write_text(
+            f"The queue {queue!r} is in the database {alias!r}. For its jobs, pass "
+            f"--database {alias}."
+        )
 
 
 def warn_about_unknown_task(context: CommandContext, name: str) -> None:
-    """Warn if no task is registered under this name."""
+    """Warn if no task is registered under this name, or its queue is in another database."""
     # Importing the project's tasks may raise any exception.
     with contextlib.suppress(Exception):
         try:
-            registry.resolve(name)
+            queue = registry.resolve(name).queue
+            if not context.arguments["queue"]:
+                warn_about_routed_queue(context, queue)
         except UnknownTask as error:
             context.stderr.write_text(str(error))
 

@@ -1,33 +1,33 @@
-"""Check the health of queues that a router may keep in several databases."""
+"""Check the health of queues that a router keeps in other databases."""
 
 from collections.abc import Callable
 from dataclasses import replace
 
 from django_leasequeue.db import routing
-from django_leasequeue.monitoring.health import Health, Limits, health
+from django_leasequeue.monitoring.health import Health, Limits, Problem, health
 
 
-def check_routed_queues(
-    using: str, limits: Limits, check: Callable[[str, Limits], Health] = health
+def add_routed_queues(
+    report: Health, limits: Limits, check: Callable[[str, Limits], Health] = health
 ) -> Health:
-    """Call `check` for each database that holds some of `limits.queues`, and join the results.
+    """Return a report with the findings of each other database that holds `limits.queues`.
 
-    `using` is the usual database. The result has its figures if it was checked, or else
-    those of the first queue's database.
+    The report's own findings stay, because moving a queue leaves its old jobs behind.
     """
-    if not limits.queues or not routing.has_queue_router():
-        return check(using, limits)
-    queues_by_alias: dict[str, list[str]] = {using: []}
+    queues_by_alias: dict[str, list[str]] = {}
     for queue in limits.queues:
-        queues_by_alias.setdefault(routing.get_queue_database(queue), []).append(queue)
-    reports = [
-        check(alias, replace(limits, queues=tuple(queues)))
-        for alias, queues in queues_by_alias.items()
-        if queues
-    ]
-    problems = [problem for report in reports for problem in report.problems]
+        if alias := routing.get_other_database(queue, report.figures.database):
+            queues_by_alias.setdefault(alias, []).append(queue)
+    problems, warnings = [*report.problems], [*report.warnings]
+    for alias, queues in queues_by_alias.items():
+        other = check(alias, replace(limits, queues=tuple(queues)))
+        problems += _name_database(other.problems, alias)
+        warnings += _name_database(other.warnings, alias)
     # A worker serves one database, so a host needn't have a worker in each of them.
-    if sum(problem.kind == "host" for problem in problems) < len(reports):
+    if sum(problem.kind == "host" for problem in problems) <= len(queues_by_alias):
         problems = [problem for problem in problems if problem.kind != "host"]
-    warnings = [warning for report in reports for warning in report.warnings]
-    return Health(reports[0].figures, problems, warnings)
+    return Health(report.figures, problems, warnings)
+
+
+def _name_database(problems: list[Problem], alias: str) -> list[Problem]:
+    return [replace(each, sentence=f"{alias}: {each.sentence}") for each in problems]

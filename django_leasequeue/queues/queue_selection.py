@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,6 @@ from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf, get_raw_queue_settings
-from django_leasequeue.db import routing
 from django_leasequeue.tasks import registry
 from django_leasequeue.utils.storable_text import make_storable_text
 
@@ -132,23 +131,6 @@ def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> lis
             unknown_queue_message(name) for name in find_unknown_queues(names, jobs)
         ]
     return []
-
-
-def get_routed_queue_warnings(names: Collection[str], using: str) -> list[str]:
-    """Return a warning for each queue that a router keeps outside the database `using`.
-
-    Without `names`, consider all declared queues.
-    """
-    if not names and routing.has_queue_router():
-        with suppress(Exception):  # Importing the project's tasks may raise anything.
-            registry.autodiscover()
-            names = sorted(get_declared_queues())
-    return [
-        f"The queue {name!r} is in the database {alias!r}. For its jobs, pass --database "
-        f"{alias}."
-        for name in names
-        if (alias := routing.get_other_database(name, using))
-    ]
 
 
 def unknown_queue_message(name: str) -> str:

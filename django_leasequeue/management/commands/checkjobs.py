@@ -3,10 +3,8 @@
 import contextlib
 import socket
 from argparse import ArgumentParser
-from functools import partial
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, no_translations
 from django.db import Error
 
@@ -22,11 +20,8 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import TerminalWriter, format_error, to_json
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
-from django_leasequeue.monitoring.routed_health import check_routed_queues
-from django_leasequeue.queues.queue_selection import (
-    get_routed_queue_warnings,
-    get_unknown_queue_warnings,
-)
+from django_leasequeue.monitoring.routed_health import add_routed_queues
+from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.connections.statement_timeout import (
     temporary_statement_timeout,
@@ -127,14 +122,9 @@ class Command(StrictOptionsCommand):
         except (TypeError, ValueError) as error:
             raise CommandError(str(error), returncode=2) from None
         database = get_database_alias(arguments)
-        check = partial(self._check_database, verbosity=arguments["verbosity"])
-        try:
-            if arguments["database"]:
-                report = check(database, limits)
-            else:
-                report = check_routed_queues(database, limits, check)
-        except ImproperlyConfigured as error:
-            raise CommandError(str(error), returncode=2) from error
+        report = _fetch_health_report(database, limits)
+        if not arguments["database"]:
+            report = add_routed_queues(report, limits, _fetch_health_report)
         stdout = TerminalWriter(self.stdout)
         if arguments["json"]:
             document = {**report.as_dict(), "figures": report.figures.as_dict()}
@@ -146,18 +136,11 @@ class Command(StrictOptionsCommand):
                 stdout.write_text(f"Warning: {warning.sentence}")
             if report.is_well and not report.warnings:
                 stdout.write_text("No problems found.")
-        if arguments["verbosity"] > 0 and not (arguments["database"] or limits.queues):
-            for text in get_routed_queue_warnings([], database):
-                self.stderr.write(self.style.WARNING(text))
+        if arguments["verbosity"] > 0:
+            self._warn_about_unknown_queues(database, limits, report)
         if not report.is_well:
             number = plural(report.number, "problem")
             raise CommandError(f"{number} found.", returncode=1)
-
-    def _check_database(self, database: str, limits: Limits, verbosity: int) -> Health:
-        report = _fetch_health_report(database, limits)
-        if verbosity > 0:
-            self._warn_about_unknown_queues(database, limits, report)
-        return report
 
     def _warn_about_unknown_queues(
         self, database: str, limits: Limits, report: Health

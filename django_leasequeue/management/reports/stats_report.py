@@ -17,7 +17,7 @@ from django_leasequeue.management.job_selection import (
     add_common_arguments,
     get_task_name_and_aliases,
     usage_error,
-    warn_about_routed_queues,
+    warn_about_routed_queue,
     warn_about_unknown_task,
 )
 from django_leasequeue.management.reports import task_times
@@ -110,7 +110,8 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
 def show_stats(context: CommandContext) -> str | None:
     """Print the job counts of each queue, the workers, recent failures and task times."""
     options = context.arguments
-    warn_about_routed_queues(context, options["queue"])
+    for name in options["queue"]:
+        warn_about_routed_queue(context, name)
     if options["backlog"]:
         _show_backlog(context)
         return None

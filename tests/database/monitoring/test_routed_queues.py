@@ -10,8 +10,10 @@ from django.urls import reverse
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits
+from django_leasequeue.tasks import registry
 from django_leasequeue.views import HealthView
 from tests.support.factories import make_worker
+from tests.support.job_rows import temporary_task
 from tests.support.settings.queue_router import QueueRouter
 from tests.tasks import add
 
@@ -22,9 +24,10 @@ HINT = "The queue 'mail' is in the database 'other'. For its jobs, pass --databa
 
 @pytest.fixture(autouse=True)
 def unattended_mail(settings):
+    registry.autodiscover()
     settings.DATABASE_ROUTERS = [QueueRouter()]
-    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": {"mail": {}}}
-    return add.using(queue="mail").dispatch(1, 2).job
+    with temporary_task(lambda: None, name="send", queue="mail") as send:
+        yield send.dispatch().job
 
 
 def run(*args):
@@ -38,19 +41,28 @@ def run(*args):
 
 
 @pytest.mark.parametrize(
-    "args, queues, database",
+    "args, subjects",
     [
-        (["--queue=mail"], ["mail"], "other"),
-        (BOTH, ["default", "mail"], "default"),
-        ([*BOTH, "--database=default"], ["default"], "default"),
+        (["--queue=mail"], ["other: Queue 'mail'"]),
+        (BOTH, ["Queue 'default'", "other: Queue 'mail'"]),
+        ([*BOTH, "--database=default"], ["Queue 'default'"]),
     ],
 )
-def test_checkjobs_checks_each_queue_in_its_database(args, queues, database):
+def test_checkjobs_checks_each_queue_in_its_database(args, subjects):
     add.dispatch(1, 2)
     code, out, err = run("checkjobs", "--json", *args)
     report = json.loads(out)
-    assert [problem["data"]["queue"] for problem in report["problems"]] == queues
-    assert (code, report["figures"]["database"], err) == (1, database, "")
+    sentences = [problem["sentence"] for problem in report["problems"]]
+    assert [text.partition(" has ready jobs")[0] for text in sentences] == subjects
+    assert (code, report["figures"]["database"], err) == (1, "default", "")
+
+
+def test_checkjobs_still_watches_the_jobs_that_stayed_behind():
+    make_worker(using="other")
+    add.dispatch(1, 2)
+    assert run("checkjobs", "--queue=mail")[0] == 0
+    Job.objects.update(queue="mail")
+    assert run("checkjobs", "--queue=mail")[0] == 1
 
 
 def test_host_needs_a_worker_in_only_one_of_the_databases():
@@ -61,9 +73,8 @@ def test_host_needs_a_worker_in_only_one_of_the_databases():
     assert [run("checkjobs", *BOTH, "--host", host)[0] for host in hosts] == [0, 0, 1]
 
 
-def test_checkjobs_cannot_run_if_the_router_names_an_unknown_database(monkeypatch):
+def test_jobs_can_be_listed_if_the_router_names_an_unknown_database(monkeypatch):
     monkeypatch.setattr(QueueRouter, "db_for_queue", lambda self, queue: "otter")
-    assert run("checkjobs", "--queue=mail")[0] == 2
     assert run("jobs", "list", "--queue=mail") == (0, "No job matches.\n", "")
 
 
@@ -78,13 +89,12 @@ def test_health_view_follows_the_router(rf, admin_user, database, status):
 @pytest.mark.parametrize(
     "command",
     [
-        "checkjobs",
-        "jobs list",
         "jobs list --queue=mail",
         "jobs stats --queue=mail",
         "jobs errors --queue=mail",
         "jobs cancel --queue=mail --yes",
-        f"jobs cancel --task={add.name} --yes",
+        "jobs cancel --task=send --yes",
+        "jobs list --task=send --queue=mail",
     ],
 )
 def test_command_keeps_its_database_and_names_the_other(command, unattended_mail):
