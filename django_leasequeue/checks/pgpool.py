@@ -1,24 +1,20 @@
 """A system check for Pgpool-II, which by default sends some reads to standbys."""
 
-import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from django.core.checks import CheckMessage
-from django.db import Error
+from django.db import Error, router
 
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.servers import fetch_rows
+from django_leasequeue.db import routing
 from django_leasequeue.db.derived_connections import open_derived_cursor
+from django_leasequeue.models import Job
 
 # Pgpool-II picks a random server for each session's reads.
 _SAMPLE_SIZE = 10
-# Pgpool-II passes on a real session id, so only the ports reliably reveal it as a proxy.
-_STANDBYS_BEHIND_PROXY_SQL = """
-SELECT 1 FROM pg_stat_replication
-WHERE (INET_CLIENT_PORT(), CURRENT_SETTING('port')::int) IS DISTINCT FROM (%s, %s)
-"""
 
 
 def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
@@ -26,8 +22,10 @@ def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
     # A failed statement would break the caller's transaction.
     if connection.vendor != "postgresql" or not connection.get_autocommit():
         return
+    if connection.alias != router.db_for_write(Job) and not routing.has_queue_router():
+        return  # The alias may be meant for replicas.
     with suppress(Error, connection.Database.Error):
-        if not _has_standbys_behind_proxy(connection):
+        if not fetch_rows(connection, "SELECT 1 FROM pg_stat_replication"):
             return
         # Without Pgpool-II, this raises an error, which the server logs.
         fetch_rows(connection, "SHOW pool_version")
@@ -39,14 +37,6 @@ def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
                 "Turn off load_balance_mode, or send the project's application_name to "
                 "the primary with app_name_redirect_preference_list.",
             )
-
-
-def _has_standbys_behind_proxy(connection: Any) -> bool:
-    driver = connection.connection
-    with socket.fromfd(driver.fileno(), socket.AF_INET6, socket.SOCK_STREAM) as copy:
-        address = copy.getsockname()  # This is empty for a Unix socket.
-    ports = address[1] if address else None, driver.info.port
-    return bool(fetch_rows(connection, _STANDBYS_BEHIND_PROXY_SQL, *ports))
 
 
 def _new_session_reads_standby(connection: Any) -> bool:

@@ -1,6 +1,6 @@
 """Tests for W133 with an imitation of Pgpool-II. tests/crash has those with a real one."""
 
-from contextlib import closing
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -9,8 +9,6 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue.checks import pgpool
-from tests.support.databases.private_server import override_default_database
-from tests.support.databases.proxy import Proxy
 
 pytestmark = [
     pytest.mark.server,
@@ -32,39 +30,35 @@ def has_warning():
 
 
 @pytest.fixture
-def proxy():
-    entry = connection.settings_dict
-    with (
-        closing(Proxy(entry["HOST"], int(entry["PORT"]))) as proxy,
-        override_default_database(HOST="127.0.0.1", PORT=proxy.port),
-    ):
-        yield
-
-
-@pytest.fixture
 def sessions():
     with mock.patch.object(pgpool, "_new_session_reads_standby") as sessions:
         yield sessions
 
 
-def test_one_session_on_a_standby_is_enough_for_a_warning(proxy, sessions):
+def test_one_session_on_a_standby_is_enough_for_a_warning(sessions):
     sessions.side_effect = [False, False, True]
     with imitating(*STANDBY), imitating(*PGPOOL):
         assert has_warning()
 
 
-def test_no_warning_if_all_sessions_read_the_primary(proxy):
+def test_alias_that_holds_no_jobs_may_read_a_standby(sessions, settings):
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda model: "other")]
+    with imitating(*STANDBY), imitating(*PGPOOL):
+        assert not list(pgpool.check_pgpool(connection))
+
+
+def test_no_warning_if_all_sessions_read_the_primary():
     with imitating(*STANDBY), imitating(*PGPOOL):
         assert not has_warning()
 
 
-def test_refused_connection_is_ignored(proxy, sessions):
+def test_refused_connection_is_ignored(sessions):
     sessions.side_effect = connection.Database.OperationalError
     with imitating(*STANDBY), imitating(*PGPOOL):
         assert not has_warning()
 
 
-def test_other_proxy_gets_no_extra_connection(proxy, sessions):
+def test_server_without_pgpool_gets_no_extra_connection(sessions):
     with imitating(*STANDBY):
         assert not has_warning()
     sessions.assert_not_called()
@@ -76,17 +70,12 @@ def assert_no_failing_statement():
     assert not any("pool_version" in query["sql"] for query in queries)
 
 
-def test_direct_connection_gets_no_failing_statement():
-    with imitating(*STANDBY):
-        assert_no_failing_statement()
-
-
-def test_server_without_standby_gets_no_failing_statement(proxy):
+def test_server_without_standby_gets_no_failing_statement():
     # Other tests may attach a standby to the shared server.
     with imitating("pg_stat_replication", "(SELECT LIMIT 0) AS nothing"):
         assert_no_failing_statement()
 
 
-def test_open_transaction_gets_no_failing_statement(proxy):
+def test_open_transaction_gets_no_failing_statement():
     with imitating(*STANDBY), transaction.atomic():
         assert_no_failing_statement()
