@@ -19,7 +19,8 @@ def has_unfinished_iterator(connection: Any) -> bool:
     driver = connection.connection
     if connection.vendor == "sqlite" and driver and not driver.in_transaction:
         try:
-            # In any journal mode, SQLite refuses this harmless statement during a read.
+            # In any journal mode, SQLite refuses a checkpoint during a read. Otherwise
+            # the checkpoint is passive, and so doesn't wait for writers.
             driver.execute("PRAGMA wal_checkpoint").close()
         except driver.OperationalError as error:
             return getattr(error, "sqlite_errorname", "") == "SQLITE_LOCKED"

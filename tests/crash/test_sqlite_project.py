@@ -29,7 +29,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sql
 LEASEQUEUE = {"MIDDLEWARE": ["contextlib.nullcontext"]}
 """
 TASKS = """
-import gc
+import asyncio, gc, threading
 from django_leasequeue import Snooze, task
 from django_leasequeue.backoff import Fixed
 from django_leasequeue.models import Job, Queue
@@ -38,6 +38,15 @@ from django_leasequeue.steps.run import queries
 gc.disable()  # A collection would hide an iterator that the worker has kept.
 queries._DEADLOCK_CHECK_SECONDS = 0
 ERRORS = {"raise": ValueError, "snooze": lambda: Snooze(3600)}
+check, checked = queries.StepQueries._raise_if_blocked_by_task, threading.Event()
+
+def check_and_report(self):
+    try:
+        yield from check(self)
+    finally:
+        checked.set()
+
+queries.StepQueries._raise_if_blocked_by_task = check_and_report
 
 @task(takes_context=True, backoff=Fixed(3600))
 def read(context, ending):
@@ -60,10 +69,13 @@ async def aread(context, ending):
             await anext(rows := Queue.objects.aiterator(chunk_size=1))
             if ending in ERRORS:
                 raise ERRORS[ending]()
-            if ending == "sleep":
-                await context.asleep("sleep", 3600)
-            if ending == "step":
-                await context.astep("step", int)
+            if ending == "parallel step":
+                checked.clear()
+                step = asyncio.create_task(context.astep("step", int))
+                await asyncio.to_thread(checked.wait)
+                async for row in rows:
+                    pass
+                await step
             if ending == "return":
                 return
 
@@ -128,10 +140,12 @@ def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, task):
         ("raise", 2): ("pending", "ValueError"),
         ("snooze", 1): ("pending", ""),
         ("return", 1): ("succeeded", ""),
-        ("sleep", 1): ("failed", HINT),
-        ("step", 2): ("pending", HINT),
-        ("end of loop", 1): ("failed", HINT),
     }
+    if task == "aread":
+        expected["parallel step", 1] = ("succeeded", "")
+    else:
+        expected["sleep", 1] = expected["end of loop", 1] = ("failed", HINT)
+        expected["step", 2] = ("pending", HINT)
     start_worker(
         "",
         f"for ending, attempts in {list(expected)}:"

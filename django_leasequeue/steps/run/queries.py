@@ -14,6 +14,7 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.steps.run.generators import (
     WaitGenerator,
     call_sync,
+    is_in_event_loop,
     with_timeout,
 )
 
@@ -149,6 +150,8 @@ class StepQueries:
         self._raise_if_lease_lost()
 
     def _raise_if_blocked_by_task(self) -> WaitGenerator:
+        if is_in_event_loop() and not self.context.has_ended:
+            return  # Another coroutine of the task may still finish the iterator.
         if (connection := self.context.connection) and connection.vendor == "sqlite":
             check = call_sync(check_not_blocking_writers, connection.alias)
             # The database thread of an async task may be busy with a parallel step.
