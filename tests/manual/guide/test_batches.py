@@ -2,6 +2,7 @@
 
 import re
 from contextlib import contextmanager
+from datetime import timedelta
 from unittest import mock
 
 import pytest
@@ -81,6 +82,21 @@ def test_events_of_ten_seconds_share_a_request(carrier):
     assert not carrier.events.exists()
 
 
+def test_event_that_arrives_during_a_request_waits_for_the_next_batch(carrier):
+    carrier.before_answers = [lambda: carrier.add_event(1, "b")]
+    with moving_clock() as clock:
+        carrier.add_event(1, "a")
+        clock.move(11)
+        run_jobs()
+        assert carrier.batches == [["a"]]
+        clock.move(1)
+        carrier.add_event(1, "c")
+        job = Job.objects.get()
+        assert job.run_at == job.last_attempted_at + timedelta(seconds=10)
+        run_jobs(through=11)
+    assert carrier.batches == [["a"], ["b", "c"]]
+
+
 def test_order_survives_a_failed_attempt(carrier):
     carrier.events.bulk_create(
         carrier.events.model(seller_id=1, data=number) for number in range(149)
@@ -97,7 +113,9 @@ def test_order_survives_a_failed_attempt(carrier):
 
 @pytest.mark.parametrize(("rerun", "sent"), [(True, [["a"], ["b"]]), (False, [["a"]])])
 def test_rerun_sends_an_event_that_follows_the_last_query(page, rerun, sent):
-    page.text = page.text.replace("rerun=True", f"rerun={rerun}").replace(
+    if not rerun:
+        page.text = page.text.replace(", debounce=True, max_delay=10", "")
+    page.text = page.text.replace(
         "\n@transaction.atomic", "    shipping.after_loop()\n\n@transaction.atomic"
     )
     carrier, late = Carrier(page), ["b"]
@@ -183,7 +201,7 @@ def test_pending_job_waits_for_an_uncommitted_event(page, lock):
     Job.objects.all().run_now()
     with uncommitted(lambda: carrier.add_event(1, "b")):
         assert not run_jobs()
-    run_jobs()
+    run_jobs(through=60)
     assert carrier.batches == [["a", "b"]]
 
 
