@@ -275,14 +275,16 @@ def test_rows_of_a_failed_run_wait_for_the_next_tick(labels):
 
 @on_server
 def test_row_with_a_lower_id_may_be_committed_later(labels):
+    # With this many ids in one DELETE, MySQL would scan the table and wait for row 1.
+    later = [*range(2, 100)]
     with uncommitted(lambda: labels.insert(1)):
-        labels.insert(2)
+        labels.insert(*later)
         labels.tasks.dispatch_labels.dispatch()
         run_jobs()
-        assert labels.list_dispatched() == [2]
+        assert labels.list_dispatched() == later
     labels.tasks.dispatch_labels.dispatch()
     run_jobs()
-    assert labels.list_dispatched() == [1, 2]
+    assert labels.list_dispatched() == [1, *later]
 
 
 @on_server
