@@ -5,12 +5,13 @@ import random
 import threading
 from collections import Counter
 from functools import partial
+from unittest import mock
 
 import pytest
 from django.db import transaction
 
-from django_leasequeue import Concurrency
-from django_leasequeue.concurrency import admission, slots
+from django_leasequeue import Concurrency, db
+from django_leasequeue.concurrency import admission, slots, waiting_lines
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Slots
 from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
@@ -20,6 +21,7 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, paused, run_together, together
 from tests.support.job_rows import claim, ids, row, settle_with_retry, temporary_task
 from tests.support.workers import expire_leases
+from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
     "not __import__('django').db.connection.features.has_select_for_update",
@@ -78,6 +80,54 @@ def test_claim_skips_key_locked_by_another_claim():
         assert ids(other.result()) == [first.pk]
     assert claim() == []
     assert row(second)["blocked"] == 1
+
+
+@requires_row_locks
+@pytest.mark.parametrize("keys", ["k", ["k", Concurrency("shared", 4)]])
+def test_job_that_is_being_claimed_can_be_overtaken_but_keeps_its_place(keys):
+    """A claim has to lock a job before it knows which keys to lock."""
+    task = add.using(concurrency=keys)
+    task.dispatch(1, 2)
+    settle(*claim())  # This creates the rows of the keys.
+    first, second, third = (task.dispatch(1, 2).job.pk for _ in range(3))
+    with (
+        paused(db, "lock_due_jobs", after=True) as pause,
+        in_thread(lambda: claim(1)) as other,
+    ):
+        pause.wait()
+        assert ids(pause.result) == [first]
+        running = claim(1)
+        assert ids(running) == [second]
+        pause.resume()
+        assert other.result() == []
+    for pk in (first, third):
+        settle(*running)
+        running = claim()
+        assert ids(running) == [pk]
+
+
+@requires_row_locks
+def test_job_that_awaits_its_other_key_can_be_overtaken_before_it_is_woken():
+    shared = Concurrency("shared", 2)
+    for key in "xy":
+        add.using(concurrency=[key, shared]).dispatch(1, 2)
+    running = claim()
+    task = add.using(concurrency=["k", shared])
+    first = task.dispatch(1, 2).job.pk
+    assert claim() == []
+    second = task.dispatch(1, 2).job.pk
+    with (
+        paused(slots, "wake_waiting_jobs") as pause,
+        in_thread(lambda: settle(*running)),
+        mock.patch.object(waiting_lines, "wake_jobs_in_waiting_lines"),
+    ):
+        pause.wait()
+        [overtaking] = claim()
+        assert overtaking.id == second
+        pause.resume()
+    assert claim() == []
+    settle(overtaking)
+    assert ids(claim()) == [first]
 
 
 @contextlib.contextmanager
