@@ -19,8 +19,8 @@ def has_unfinished_iterator(connection: Any) -> bool:
     driver = connection.connection
     if connection.vendor == "sqlite" and driver and not driver.in_transaction:
         try:
-            # In any journal mode, SQLite refuses a checkpoint during a read. Otherwise
-            # the checkpoint is passive, and so doesn't wait for writers.
+            # In any journal mode, SQLite refuses a checkpoint during a read. This
+            # checkpoint is passive, so it doesn't wait for writers.
             driver.execute("PRAGMA wal_checkpoint").close()
         except driver.OperationalError as error:
             return getattr(error, "sqlite_errorname", "") == "SQLITE_LOCKED"

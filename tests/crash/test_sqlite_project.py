@@ -38,7 +38,7 @@ from django_leasequeue.steps.run import queries
 gc.disable()  # A collection would hide an iterator that the worker has kept.
 queries._DEADLOCK_CHECK_SECONDS = 0
 ERRORS = {"raise": ValueError, "snooze": lambda: Snooze(3600)}
-check, checked = queries.StepQueries._raise_if_blocked_by_task, threading.Event()
+check, checked = queries.StepQueries._check_for_deadlock, threading.Event()
 
 def check_and_report(self):
     try:
@@ -46,7 +46,7 @@ def check_and_report(self):
     finally:
         checked.set()
 
-queries.StepQueries._raise_if_blocked_by_task = check_and_report
+queries.StepQueries._check_for_deadlock = check_and_report
 
 @task(takes_context=True, backoff=Fixed(3600))
 def read(context, ending):
@@ -55,6 +55,10 @@ def read(context, ending):
             next(rows := Queue.objects.iterator(chunk_size=1))
             if ending in ERRORS:
                 raise ERRORS[ending]()
+            if ending == "cycle":
+                cycle = [rows]
+                cycle.append(cycle)
+                raise ValueError
             if ending == "sleep":
                 context.sleep("sleep", 3600)
             if ending == "step":
@@ -133,7 +137,7 @@ def start_worker(tmp_path):
 
 
 @pytest.mark.parametrize("task", ["read", "aread"])
-def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, task):
+def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, capfd, task):
     """With Django's default options, the iterator blocks all of the worker's writes."""
     expected = {
         ("raise", 1): ("failed", "ValueError"),
@@ -146,6 +150,7 @@ def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, task):
     else:
         expected["sleep", 1] = expected["end of loop", 1] = ("failed", HINT)
         expected["step", 2] = ("pending", HINT)
+        expected["cycle", 1] = ("failed", "ValueError")
     start_worker(
         "",
         f"for ending, attempts in {list(expected)}:"
@@ -160,6 +165,8 @@ def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, task):
     for (*job, errors), (status, text) in zip(jobs, expected.values(), strict=True):
         assert job == [1, status]
         assert text in (errors or "")
+    warnings = capfd.readouterr().err.count("is waiting: SQLite can't write")
+    assert warnings == (task == "aread")
 
 
 def test_loops_and_backup_of_the_guide(start_worker, tmp_path):

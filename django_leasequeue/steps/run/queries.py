@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from typing import Any
 
 from django.apps import apps
+from django.db import OperationalError
 
 from django_leasequeue import clock
 from django_leasequeue.db.sqlite_iterators import check_not_blocking_writers
@@ -17,6 +17,7 @@ from django_leasequeue.steps.run.generators import (
     is_in_event_loop,
     with_timeout,
 )
+from django_leasequeue.worker.reporting.log import log_job_message, logger
 
 # While a run waits for the database, it checks at this interval whether it has lost its lease.
 _LEASE_CHECK_SECONDS = 0.2
@@ -80,6 +81,7 @@ class StepQueries:
     ) -> None:
         self.context, self.job, self.store = context, job, store
         self._on_error = on_error
+        self._has_warned_about_iterator = False
 
     def read(self, query: Query, *args: Any) -> WaitGenerator:
         """Run a query and return its result. Raise JobRunAborted if the lease is lost."""
@@ -122,7 +124,7 @@ class StepQueries:
                     not future.done()
                     and clock.now() - checked_at > _DEADLOCK_CHECK_SECONDS
                 ):
-                    yield from self._raise_if_blocked_by_task()
+                    yield from self._check_for_deadlock()
                     checked_at = clock.now()
             try:
                 return future.result()
@@ -149,14 +151,23 @@ class StepQueries:
             yield Future(), min(remaining, _LEASE_CHECK_SECONDS)
         self._raise_if_lease_lost()
 
-    def _raise_if_blocked_by_task(self) -> WaitGenerator:
-        if is_in_event_loop() and not self.context.has_ended:
-            return  # Another coroutine of the task may still finish the iterator.
-        if (connection := self.context.connection) and connection.vendor == "sqlite":
-            check = call_sync(check_not_blocking_writers, connection.alias)
-            # The database thread of an async task may be busy with a parallel step.
-            with suppress(TimeoutError):
-                yield from with_timeout(check, _LEASE_CHECK_SECONDS)
+    def _check_for_deadlock(self) -> WaitGenerator:
+        """Raise OperationalError, or warn, if the task's own read blocks SQLite's writes."""
+        connection = self.context.connection
+        if not connection or connection.vendor != "sqlite":
+            return
+        check = call_sync(check_not_blocking_writers, connection.alias)
+        try:
+            yield from with_timeout(check, _LEASE_CHECK_SECONDS)
+        except TimeoutError:
+            pass  # The database thread of an async task is busy with a parallel step.
+        except OperationalError as error:
+            if not is_in_event_loop() or self.context.has_ended:
+                raise
+            # Another coroutine of the task may still finish the iterator.
+            if not self._has_warned_about_iterator:
+                self._has_warned_about_iterator = True
+                log_job_message(logger.warning, self.job, " is waiting: %s", error)
 
     def _raise_if_lease_lost(self) -> None:
         reason = self.context.lost_why
