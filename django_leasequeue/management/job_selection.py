@@ -172,17 +172,17 @@ def has_filters(context: CommandContext) -> bool:
 
 
 def warn_about_misspelt_filters(context: CommandContext) -> None:
-    """Warn if --task, --queue or --error may be misspelt, or --database be missing.
+    """Warn if --task, --queue or --error may be misspelt, or if a queue is in another database.
 
     Called when no job matched. The first two aren't checked if the project's tasks can't
     be imported.
     """
     arguments = context.arguments
     if arguments["task"] is not None:
-        warn_about_unknown_task(context, arguments["task"])
-    if arguments["queue"] is not None:
-        warn_about_routed_queue(context, arguments["queue"])
-        for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
+        warn_about_task_filter(context, arguments["task"])
+    queue = arguments["queue"]
+    if queue is not None and not warn_about_routed_queue(context, queue):
+        for text in get_unknown_queue_warnings([queue], context.jobs):
             context.stderr.write_text(text)
     if arguments["error"] is not None:
         context.stderr.write_text(
@@ -191,17 +191,22 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
         )
 
 
-def warn_about_routed_queue(context: CommandContext, queue: str) -> None:
-    """Warn if a router keeps the queue in another database, unless --database was given."""
+def warn_about_routed_queue(context: CommandContext, queue: str) -> bool:
+    """Warn and return True if a router keeps the queue in another database.
+
+    There is no warning if --database was given.
+    """
     alias = routing.get_other_database(queue, context.database)
-    if alias and not context.arguments["database"]:
-        context.stderr.write_text(
-            f"The queue {queue!r} is in the database {alias!r}. For its jobs, pass "
-            f"--database {alias}."
-        )
+    if not alias or context.arguments["database"]:
+        return False
+    context.stderr.write_text(
+        f"The queue {queue!r} is in the database {alias!r}. For its jobs, pass "
+        f"--database {alias}."
+    )
+    return True
 
 
-def warn_about_unknown_task(context: CommandContext, name: str) -> None:
+def warn_about_task_filter(context: CommandContext, name: str) -> None:
     """Warn if no task is registered under this name, or its queue is in another database."""
     # Importing the project's tasks may raise any exception.
     with contextlib.suppress(Exception):

@@ -10,7 +10,7 @@ from django_leasequeue.monitoring.health import Health, Limits, Problem, health
 def add_routed_queues(
     report: Health, limits: Limits, check: Callable[[str, Limits], Health] = health
 ) -> Health:
-    """Return a report with the findings of each other database that holds `limits.queues`.
+    """Return a report with the findings of the other databases that hold `limits.queues`.
 
     The report's own findings stay, because moving a queue leaves its old jobs behind.
     """

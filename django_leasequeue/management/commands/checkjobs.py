@@ -9,6 +9,7 @@ from django.core.management.base import CommandError, no_translations
 from django.db import Error
 
 from django_leasequeue import db
+from django_leasequeue.db import routing
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
@@ -137,17 +138,23 @@ class Command(StrictOptionsCommand):
             if report.is_well and not report.warnings:
                 stdout.write_text("No problems found.")
         if arguments["verbosity"] > 0:
-            self._warn_about_unknown_queues(database, limits, report)
+            names = [
+                name
+                for name in limits.queues
+                if arguments["database"]
+                or not routing.get_other_database(name, database)
+            ]
+            self._warn_about_unknown_queues(database, names, report)
         if not report.is_well:
             number = plural(report.number, "problem")
             raise CommandError(f"{number} found.", returncode=1)
 
     def _warn_about_unknown_queues(
-        self, database: str, limits: Limits, report: Health
+        self, database: str, names: list[str], report: Health
     ) -> None:
         """Warn about --queue names that may be misspelt. Any error in this check is ignored."""
         seen = {queue.name for queue in report.figures.queues}
-        names = [name for name in limits.queues if name not in seen]
+        names = [name for name in names if name not in seen]
         if not names:
             return
         with contextlib.suppress(Exception):

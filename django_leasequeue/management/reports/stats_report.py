@@ -18,7 +18,7 @@ from django_leasequeue.management.job_selection import (
     get_task_name_and_aliases,
     usage_error,
     warn_about_routed_queue,
-    warn_about_unknown_task,
+    warn_about_task_filter,
 )
 from django_leasequeue.management.reports import task_times
 from django_leasequeue.monitoring import (
@@ -136,7 +136,7 @@ def show_stats(context: CommandContext) -> str | None:
         context.database, PERIODS[options["period"]], task, options["queue"]
     )
     if options["task"] is not None and not history.tasks[0].has_runs:
-        warn_about_unknown_task(context, options["task"])
+        warn_about_task_filter(context, options["task"])
     usages = [worker.usage for worker in stats.workers if worker.is_live]
     if context.wants_json:
         times = task_times.history_as_dict(history, options["limit"])

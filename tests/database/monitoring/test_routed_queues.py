@@ -65,6 +65,22 @@ def test_checkjobs_still_watches_the_jobs_that_stayed_behind():
     assert run("checkjobs", "--queue=mail")[0] == 1
 
 
+def test_checkjobs_reports_the_warnings_of_the_other_database():
+    run("pausequeue", "--all", "--database=other")
+    assert "Warning: other: " in run("checkjobs", "--queue=mail")[1]
+
+
+@pytest.mark.parametrize("command", ["checkjobs", "jobs list"])
+def test_routed_queue_that_no_task_declares_is_not_called_misspelt(
+    command, monkeypatch
+):
+    routes = {"bulk": "other"}
+    monkeypatch.setattr(QueueRouter, "db_for_queue", lambda _, name: routes.get(name))
+    add.using(queue="bulk").dispatch(1, 2)
+    assert "spelling" not in run(*command.split(), "--queue=bulk")[2]
+    assert "spelling" in run(*command.split(), "--queue=blk")[2]
+
+
 def test_host_needs_a_worker_in_only_one_of_the_databases():
     make_worker(host="web")
     make_worker(host="mailer", using="other")
