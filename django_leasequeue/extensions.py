@@ -128,7 +128,8 @@ def register_task(
     transaction that stores the outcome, and again after a rollback. An interrupted run
     skips that function. If the function raises, the job fails, and the hook is called once
     more. After a kill at the timeout, both calls follow the stored failure, and happen at
-    most once. Likewise, another process calls the hook after a termination.
+    most once. If a job is cancelled and its process exits without the run's outcome, as in
+    a termination, another process calls the hook at most once, and skips the function.
     """
     keywords: dict[str, Any] = {**options, "before_outcome": before_outcome}
     task_options = TaskOptions(

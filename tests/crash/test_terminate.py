@@ -188,6 +188,25 @@ def test_query_and_its_locks_end_while_a_neighbours_query_goes_on(worker):
     assert not Effect.objects.filter(name="changed").exists()
 
 
+def test_next_query_ends_the_task_and_frees_its_lock_for_a_neighbour(
+    worker, announcement
+):
+    job = runaway_tasks.query_with_lock.dispatch(announcement.path).job
+    worker()
+    announcement.wait()
+    other = runaway_tasks.wait_for_lock.dispatch(announcement.path).job
+    announcement.wait()
+
+    job.cancel(terminate=True)
+
+    assert announcement.wait().endswith("has the lock")
+    assert row(job)["status"] == Status.RUNNING
+    announcement.release()
+    assert_was_terminated(job)
+    assert (row(other)["status"], row(other)["claims"]) == (Status.SUCCEEDED, 1)
+    assert not Step.objects.exists()
+
+
 @needs_server
 @pytest.mark.server
 def test_query_of_an_async_job_is_cancelled_in_a_process_that_stays(worker):

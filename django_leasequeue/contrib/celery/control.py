@@ -236,7 +236,7 @@ def announce_jobs(context: JobContext, job_ids: list[int]) -> None:
 
 
 def announce_if_terminated(job_id: int) -> None:
-    """Announce a job if it was cancelled after the end of the process that ran its task."""
+    """Announce a cancelled job as terminated, after the process that ran its task has exited."""
     if job := get_jobs().filter(pk=job_id, status="cancelled").first():
         announce_revoked(_get_message(job), job.queue, terminated=True, has_ended=True)
 

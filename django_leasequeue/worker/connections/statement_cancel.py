@@ -95,7 +95,6 @@ class StatementCanceller:
 
     #: Whether to send only the task's own SQL: no query for a session's id, and no tags.
     is_passive = False
-    _is_terminated = False
 
     def __init__(self, on_session: Callable[[], None], may_query: bool = True) -> None:
         self._on_new_session, self._may_query = on_session, may_query
@@ -109,7 +108,9 @@ class StatementCanceller:
         # track_connections(). JobTimeout can't be raised in either place, so it can't
         # leave this lock held.
         self._lock = threading.Lock()
-        self._is_cancel_in_progress = self._rejects_new_statements = False
+        self._is_cancel_in_progress = False
+        # Once statements are rejected, the function that returns the exception to raise.
+        self._make_rejection: Callable[[], BaseException] | None = None
         #: Whether cancel() has put off interrupting the task, to let a statement return first.
         self.is_interrupt_delayed = False
         # Connections whose threads are waiting for the current cancel request, and so
@@ -200,32 +201,18 @@ class StatementCanceller:
         if interrupt is not None:
             interrupt()
 
-    def reject_new_statements(self) -> None:
-        """Cancel the running statements, and raise JobTimeout for every further one."""
-        if not self._rejects_new_statements:
-            self._rejects_new_statements = True
+    def reject_new_statements(
+        self, make_error: Callable[[], BaseException] = JobTimeout
+    ) -> None:
+        """Cancel the running statements. They and all further ones raise `make_error()`."""
+        if self._make_rejection is None:
+            self._make_rejection = make_error
             self.cancel()
 
-    def terminate(self) -> None:
-        """Cancel the running statements, and halt their threads until the process exits."""
-        self._is_terminated = True
-        self.cancel()
-
-    def cancel_before_exit(self) -> None:
-        """Cancel the running statements, allow no further ones, and wait for the server."""
-        self._rejects_new_statements = True
+    def cancel_and_wait(self) -> None:
+        """Cancel the running statements, and wait until the server has the request."""
         self.cancel()
         self._wait_for_cancel_request(None)
-
-    def _halt_if_terminated(self, connection: Any) -> None:
-        # Given an exception, the task might repeat the statement, or report a failure.
-        if self._is_terminated:
-            self._rejects_new_statements = True
-            # The process waits for its other jobs, which may need the transaction's locks.
-            with contextlib.suppress(Exception):
-                connection.connection.rollback()
-            while True:
-                time.sleep(_POLL_INTERVAL_SECONDS)
 
     def _get_open_connections(self) -> list[Any]:
         tracked = [
@@ -288,16 +275,16 @@ class StatementCanceller:
         try:
             self._executing_connections.add(connection)
             self._wait_for_cancel_request(connection)
-            if self._rejects_new_statements:
-                self._halt_if_terminated(connection)
-                raise JobTimeout
+            if self._make_rejection is not None:
+                raise self._make_rejection()
             try:
                 sql = sql if self.is_passive else tag_statement(connection, sql)
                 return execute(sql, params, many, context)
             finally:
                 self._wait_for_cancel_request(connection)
-        except OperationalError:
-            self._halt_if_terminated(connection)
+        except OperationalError as error:
+            if self._make_rejection is not None:
+                raise self._make_rejection() from error
             raise
         finally:
             self._executing_connections.discard(connection)
@@ -326,9 +313,9 @@ class StatementCanceller:
             if (
                 connection.vendor == "mysql"
                 and connection in self._unidentified_connections
-                and not self.is_passive
+                and connection not in self._executing_connections
             ):
-                continue  # The run has sent no statement on this connection.
+                continue  # The connection has no statement to cancel.
             try:
                 cancel_statement(
                     connection, connection in self._connections_awaiting_cancel

@@ -1,4 +1,8 @@
-"""Terminate an async run by cancelling its coroutine, which spares the process's other jobs."""
+"""Cut a terminated run short inside its process.
+
+Cancelling an async run's coroutine can spare the process. Any other run has its SQL
+statements rejected until the process exits.
+"""
 
 import asyncio
 import threading
@@ -18,6 +22,24 @@ _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.02, 0.5
 _WORKER_THREAD_PREFIXES = ("leasequeue-", "asyncio_")
 
 
+class RunTerminated(BaseException):
+    """Raised by the SQL statements of a terminated run.
+
+    It isn't an Exception, so that a task which skips failed items doesn't carry on.
+    """
+
+
+def reject_statements(context: JobContext) -> None:
+    """Cancel the run's current SQL statements, and reject all further ones."""
+
+    def make_error() -> RunTerminated:
+        _mark_terminated(context)
+        return RunTerminated(f"Job {context.job_id} was terminated.")
+
+    if canceller := context.limit.statement_canceller:
+        canceller.reject_new_statements(make_error)
+
+
 def try_to_terminate(job: ClaimedJob, context: JobContext) -> bool:
     """Have a started run's coroutine cancelled. Any thread may call this, repeatedly.
 
@@ -33,12 +55,16 @@ def try_to_terminate(job: ClaimedJob, context: JobContext) -> bool:
     return job.thread_id is None or clock.now() < context.termination_deadline
 
 
+def _mark_terminated(context: JobContext) -> None:
+    context.was_terminated = True
+    # Otherwise a step would record the termination as its own error.
+    context.end()
+
+
 def _cancel_task(context: JobContext) -> None:
     if context.main_task is None or context.has_ended:
         return
-    context.was_terminated = True
-    # Otherwise a step would record the cancellation as its own error.
-    context.end()
+    _mark_terminated(context)
     # A second cancellation would cut short the task's cleanup after its timeout.
     if not context.limit.was_interrupted:
         if canceller := context.limit.statement_canceller:

@@ -175,6 +175,33 @@ def test_terminating_a_job_reports_its_task_and_fails_its_chord(
     assert body.state == "FAILURE"
 
 
+@pytest.mark.parametrize("backend", ["file://{}", "leasequeue://"])
+def test_task_that_is_terminated_in_a_query_is_revoked_and_not_retried(
+    celery_worker, configure, announcement, tmp_path, backend
+):
+    configure(result_backend=(url := backend.format(tmp_path)))
+    runaway = worker_tasks.query_for_ever.delay(announcement.path)
+    neighbour = wait.delay(announcement.path, "done")
+    worker = celery_worker(
+        "--processes=1",
+        "--threads=2",
+        "--drain",
+        settings={"SHUTDOWN_TIMEOUT": 3600, "ASYNC_TASKS": 2},
+        celery=worker_tasks.SETTINGS | {"CELERY_RESULT_BACKEND": url},
+        env={"PRINT_ENDS_OF_TASKS": "1"},
+    )
+    announcement.wait(), announcement.wait()
+
+    get_job(runaway).cancel(terminate=True)
+
+    assert announcement.wait() == "stopped"
+    announcement.release()
+    assert worker.wait() == 0
+    assert (runaway.state, neighbour.state) == ("REVOKED", "SUCCESS")
+    assert worker.output.count("task_revoked with terminated=True") == 1
+    assert announcement.is_silent()
+
+
 @pytest.mark.slow
 def test_shutdown_waits_for_a_running_task(start_worker, announcement):
     running = wait.delay(announcement.path, "done")

@@ -10,6 +10,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from django.dispatch import receiver
 
 from django_leasequeue.contrib.celery.run import limits
+from django_leasequeue.models import Job
 from django_leasequeue.signals import job_settled
 from tests.celery.shop.celery import app
 from tests.support.helpers import DEADLINE
@@ -44,6 +45,16 @@ def wait(path, word):
 @app.task(shared=False, acks_late=True)
 def wait_with_acks_late(path, word):
     return announce_then_wait(path, word)
+
+
+@app.task(shared=False, autoretry_for=[Exception])
+def query_for_ever(path):
+    _append(path, "querying")
+    try:
+        while Job.objects.exists():
+            time.sleep(0.01)
+    finally:
+        _append(path, "stopped")
 
 
 @app.task(shared=False)

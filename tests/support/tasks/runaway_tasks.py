@@ -6,6 +6,7 @@ A task announces the id of its process at `path`, a helpers.Announcement.
 import asyncio
 import os
 import subprocess
+import threading
 import time
 from contextlib import suppress
 
@@ -14,6 +15,7 @@ from django.db import transaction
 from django_leasequeue import task
 from tests.models import Effect
 from tests.support.tasks import timeout_tasks
+from tests.tasks import announce_then_wait
 
 SETTINGS = {
     "TASK_MODULES": [
@@ -22,6 +24,7 @@ SETTINGS = {
         *timeout_tasks.SETTINGS["TASK_MODULES"],
     ]
 }
+LOCK = threading.Lock()
 
 
 @task(max_attempts=5)
@@ -86,7 +89,29 @@ def update_in_transaction(pk, first_pk):
     with transaction.atomic():
         Effect.objects.filter(pk=first_pk).delete()
         with transaction.atomic():
-            update(pk)
+            update_once(pk, "default")
+
+
+@task(takes_context=True)
+def query_with_lock(context, path):
+    """Hold LOCK during endless short queries in a step, and skip those that fail."""
+
+    def query():
+        _announce(path, os.getpid())
+        while True:
+            with suppress(Exception):
+                Effect.objects.count()
+            time.sleep(0.01)
+
+    with LOCK:
+        context.step("query", query)
+
+
+@task
+def wait_for_lock(path):
+    _announce(path, os.getpid())
+    with LOCK:
+        announce_then_wait(path, "has the lock")
 
 
 @task
