@@ -29,6 +29,7 @@ from django.db.backends.signals import connection_created
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.private_api.connections import get_execute_wrappers
+from django_leasequeue.private_api.transactions import set_needs_rollback
 from django_leasequeue.worker.connections.cancel_requests import (
     Session,
     cancel_statement,
@@ -275,19 +276,24 @@ class StatementCanceller:
         try:
             self._executing_connections.add(connection)
             self._wait_for_cancel_request(connection)
-            if self._make_rejection is not None:
-                raise self._make_rejection()
+            self._raise_if_rejected(connection)
             try:
                 sql = sql if self.is_passive else tag_statement(connection, sql)
                 return execute(sql, params, many, context)
             finally:
                 self._wait_for_cancel_request(connection)
-        except OperationalError as error:
-            if self._make_rejection is not None:
-                raise self._make_rejection() from error
+        except OperationalError:
+            self._raise_if_rejected(connection)
             raise
         finally:
             self._executing_connections.discard(connection)
+
+    def _raise_if_rejected(self, connection: Any) -> None:
+        if self._make_rejection is not None:
+            # ROLLBACK TO SAVEPOINT is rejected too. So a task that catches the exception
+            # could otherwise commit half of an inner atomic() block.
+            set_needs_rollback(connection, connection.in_atomic_block)
+            raise self._make_rejection()
 
     def _close_after_cancel(self, connection: Any, close: Callable[[], None]) -> None:
         self._wait_for_cancel_request(connection)

@@ -290,6 +290,21 @@ def test_refuse_statements_also_applies_to_new_connections():
     assert Effect.objects.count() == 0
 
 
+def test_transaction_is_rolled_back_even_if_the_task_catches_a_rejection():
+    """ROLLBACK TO SAVEPOINT is rejected too, so a commit would keep half of the block."""
+    canceller = StatementCanceller(lambda: None)
+    with (
+        canceller.track_connections(),
+        transaction.atomic(),
+        contextlib.suppress(JobTimeout),
+        transaction.atomic(),
+    ):
+        Effect.objects.create(name="debit")
+        canceller.reject_new_statements()
+        Effect.objects.create(name="credit")
+    assert not Effect.objects.exists()
+
+
 # --- After a kill
 
 
