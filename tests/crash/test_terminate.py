@@ -290,6 +290,7 @@ def test_stopping_worker_does_not_wait_for_a_terminated_job(worker, announcement
     job.cancel(terminate=True)
     assert process.wait() == 0
     assert row(job)["status"] == Status.CANCELLED
+    assert "No child process was left" not in process.output
 
 
 def test_worker_without_supervisor_takes_an_ordinary_cancel(worker, announcement):
