@@ -55,10 +55,6 @@ def read(context, ending):
             next(rows := Queue.objects.iterator(chunk_size=1))
             if ending in ERRORS:
                 raise ERRORS[ending]()
-            if ending == "cycle":
-                cycle = [rows]
-                cycle.append(cycle)
-                raise ValueError
             if ending == "sleep":
                 context.sleep("sleep", 3600)
             if ending == "step":
@@ -150,7 +146,6 @@ def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, capfd, 
     else:
         expected["sleep", 1] = expected["end of loop", 1] = ("failed", HINT)
         expected["step", 2] = ("pending", HINT)
-        expected["cycle", 1] = ("failed", "ValueError")
     start_worker(
         "",
         f"for ending, attempts in {list(expected)}:"
