@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_leasequeue import db
 from django_leasequeue.admin import JobAdmin, base
-from django_leasequeue.admin.job_list import job_range
+from django_leasequeue.admin.job_list import job_filters, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import GroupWait, Job
 from tests.admin.pages import (
@@ -141,8 +141,10 @@ def test_invalid_from_parameter_redirects(admin_client, start):
 # --- Filters
 
 
-def test_filter_choices_need_no_table_scan(admin_client):
+def test_filter_choices_need_no_table_scan(admin_client, monkeypatch):
     """Filters offer registered tasks and existing schedules, and a group only if in the URL."""
+    # All test modules together register more tasks than a filter lists.
+    monkeypatch.setattr(job_filters, "MAX_FILTER_CHOICES", 10_000)
     job = JobFactory(group="import", task="no.longer.there")
     html = page(admin_client, JOBS)
     assert 'href="?task=tests.tasks.add"' in html
