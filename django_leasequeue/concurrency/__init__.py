@@ -14,10 +14,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import combinations
 from string import Formatter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
@@ -92,6 +93,8 @@ class Rate:
       equal.
     - `limit`: an integer, at least 1.
     - `per`: a number of seconds or a timedelta, at least one millisecond.
+    - `cost`: how much of the limit each start of the job uses, such as its number of tokens.
+      An integer from 1 to `limit`.
 
     Raises ValueError or TypeError for invalid values.
     """
@@ -99,6 +102,7 @@ class Rate:
     key: str
     limit: int
     per: Duration
+    cost: int = field(default=1, kw_only=True)
 
     def __post_init__(self) -> None:
         check_storable_string("rate key", self.key, MAX_KEY_LENGTH)
@@ -107,6 +111,14 @@ class Rate:
         )
         per = to_seconds(self.per, label="per", minimum=MIN_RATE_WINDOW_SECONDS)
         object.__setattr__(self, "per", per)
+        check_integer(
+            "The cost of a rate", self.cost, range_description=_LIMIT_RANGE_MESSAGE
+        )
+        if self.cost > self.limit:
+            raise ValueError(
+                f"A job with a cost of {self.cost:,} could never start, because the limit of "
+                f"its rate is {self.limit:,}. Split the work into several jobs."
+            )
 
 
 #: The types that the `concurrency` and `rate` options accept.
@@ -114,6 +126,11 @@ ConcurrencyOption: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
 RateOption: TypeAlias = Rate | Sequence[Rate]
 _ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
 _KeyedOption = TypeVar("_KeyedOption", Concurrency, Rate, "Share")
+
+
+def limit_option_to_json(option: Concurrency | Rate | Share) -> dict[str, Any]:
+    """Convert an option to a dict, without the default cost, which 0.4.0 would reject."""
+    return dict(item for item in asdict(option).items() if item != ("cost", 1))
 
 
 def limit_option_from_json(option_class: type[_ConcurrencyOrRate], value: Any) -> Any:
@@ -150,6 +167,13 @@ def normalize_rate_option(value: RateOption | None) -> tuple[Rate, ...]:
             raise TypeError(
                 "rate must be a Rate, such as Rate('api', 100, per=60), or a list of "
                 f"them, not {rate!r}."
+            )
+    for first, second in combinations(rates, 2):
+        is_same_count = (first.key, first.per) == (second.key, second.per)
+        if is_same_count and first.cost != second.cost:
+            raise ValueError(
+                "Two rates with the same key and period share one count, so they can't have "
+                "different costs. Give each its own key, such as 'api:requests' and 'api:tokens'."
             )
     return rates
 
@@ -255,11 +279,24 @@ class Limit(NamedTuple):
     key: str
     limit: int
     per: float | None = None
+    cost: int = 1
 
     @classmethod
     def from_option(cls, option: Concurrency | Rate) -> Limit:
         """Create a Limit from a Concurrency or a Rate."""
-        return cls(option.key, option.limit, getattr(option, "per", None))
+        if isinstance(option, Rate):
+            return cls(option.key, option.limit, cast(float, option.per), option.cost)
+        return cls(option.key, option.limit)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults."""
+        defaults = self._field_defaults.items()
+        return dict(item for item in self._asdict().items() if item not in defaults)
+
+    @property
+    def threshold(self) -> int:
+        """The lowest usage of the limit that leaves no room for the job."""
+        return self.limit - self.cost + 1
 
     @property
     def option(self) -> str:
@@ -289,18 +326,18 @@ def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
     - `limits` lists all limits if there is a rate limit or more than one key. Otherwise
       it is None.
 
-    If two limits have the same key and period, only the stricter one is kept.
+    If two limits have the same key and period, only the stricter one is kept: that with
+    the higher cost, or else that with the lower limit.
     """
     smallest: dict[tuple[str, float | None], Limit] = {}
     for limit in sorted(limits, key=lambda limit: limit.per is not None):
         smallest[limit.key, limit.per] = min(
-            limit, smallest.get((limit.key, limit.per), limit)
+            limit,
+            smallest.get((limit.key, limit.per), limit),
+            key=lambda limit: (-limit.cost, limit.limit),
         )
     first = next((limit for limit in smallest.values() if limit.per is None), None)
-    stored = [
-        {name: value for name, value in limit._asdict().items() if value is not None}
-        for limit in smallest.values()
-    ]
+    stored = [limit.to_json() for limit in smallest.values()]
     return {
         "concurrency_key": first and first.key,
         "concurrency_limit": first and first.limit,

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from fractions import Fraction
+from math import gcd
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import (
@@ -53,43 +54,52 @@ def estimate_start(
     # Read the starts first. Otherwise a job that starts meanwhile would count twice.
     lines = db.filter_by_ids(slots.waiting_lines_queryset(rows), rates)
     starts = dict(lines.values_list("pk", "starts"))
-    counts, more = _count_jobs_ahead(rows, job)
+    ahead, more = _find_jobs_ahead(rows, job)
 
     def get_start(pk: int) -> datetime:
-        _, limit, per = rates[pk]
+        _, limit, per, cost = rates[pk]
         assert per is not None
-        periods, rest = divmod(counts[pk], limit)
+        # Equal costs may leave a part of the limit unused in every period.
+        usable = limit - limit % gcd(cost, *ahead[pk])
+        periods, rest = divmod(sum(ahead[pk]) + cost - 1, usable)
         window = RateWindow(starts.get(pk, []), per, datetime_to_micros(since))
         at = window.get_next_start_time(limit - rest) + round(periods * per * 1e6)
         return micros_to_datetime(min(at, _LATEST_MICROS))
 
     at, pk = max((get_start(pk), pk) for pk in rates)
-    data = {**rates[pk]._asdict(), "ahead": counts[pk], "more": more, "at": at}
-    return data if counts[pk] and at > since else None
+    data = {**rates[pk].to_json(), "ahead": len(ahead[pk]), "more": more, "at": at}
+    return data if data["ahead"] and at > since else None
 
 
-def _count_jobs_ahead(rows: QuerySet[Job], job: Job) -> tuple[Counter[int], bool]:
-    """Count the jobs ahead in the job's queue by waiting line id, and say if there may be more."""
+def _find_jobs_ahead(
+    rows: QuerySet[Job], job: Job
+) -> tuple[dict[int, list[int]], bool]:
+    """Return the costs of the jobs ahead in the job's queue, and whether there may be more.
+
+    The costs are keyed by waiting line id.
+    """
     found: list[tuple[Any, ...]] = []
     with force_index_scans(rows.db):
         for candidates in _iter_candidates(rows, job):
             found += candidates[: MAX_JOBS_TO_READ - len(found)]
-    counts = Counter[int]()
-    sizes: dict[tuple[int, str], int] = Counter()
+    ahead: dict[int, list[int]] = defaultdict(list)
+    costs_by_share: dict[tuple[int, str], list[int]] = defaultdict(list)
     rounds: dict[tuple[int, str | None], Fraction] = defaultdict(Fraction)
     groups = Counter({row[0]: row[1:] for row in found if row[1]}.values())
     for (limits, *share), count in groups.items():
         key, weight = share or (None, None)
         for limit in parse_limits(decode_json_column(limits)):
             if key is None:
-                counts[limit.waiting_line_id] += count
+                ahead[limit.waiting_line_id] += [limit.cost] * count
             else:
-                sizes[limit.waiting_line_id, key] += count
+                costs_by_share[limit.waiting_line_id, key] += [limit.cost] * count
                 rounds[limit.waiting_line_id, key] += Fraction(count, weight or 1)
     # Each share gets as many rounds as the earlier jobs of the job's own share take.
-    for (line, key), size in sizes.items():
-        counts[line] += min(size, size * rounds[line, job.share] // rounds[line, key])
-    return counts, len(found) == MAX_JOBS_TO_READ
+    for (line, key), costs in costs_by_share.items():
+        ahead[line] += costs[
+            : len(costs) * rounds[line, job.share] // rounds[line, key]
+        ]
+    return ahead, len(found) == MAX_JOBS_TO_READ
 
 
 def _iter_candidates(rows: QuerySet[Job], job: Job) -> Iterator[QuerySet[Model, Any]]:

@@ -18,6 +18,9 @@ recent start times.
   checking a line twice is harmless.
 - If later jobs have taken another of its limits meanwhile, the job keeps its turn for a
   while. Otherwise it could move between two busy lines forever.
+- Each queue has its own order in a line, so cheap jobs of one queue would use up a rate
+  before it ever had room for a job with a cost in another. Each check therefore reserves
+  the cost of one job, and later jobs of other queues leave that much room.
 
 Entries are only changed while their line is locked. So cancelling, changing or deleting
 a job leaves its entries in place. They are deleted when they reach the front of the
@@ -108,8 +111,19 @@ class _WaitingJobEntry(NamedTuple):
     due: int
     job: int
     limit: int
+    cost: int
     awaits: int
     pk: int
+
+
+class _Reservation(NamedTuple):
+    """The cost of a waiting job, for which later jobs of other queues leave room."""
+
+    rank: int
+    due: int
+    job: int
+    cost: int
+    queue: str
 
 
 @dataclass(slots=True)
@@ -127,6 +141,7 @@ class _WaitingLineState:
     used_at: int
     # The time of the next check. None if no job waits.
     wake_at: int | None
+    reservation: _Reservation | None
     needs_saving: bool = False
     # Whether a job has started or moved to another line, so that the next must be woken.
     has_advanced: bool = False
@@ -143,6 +158,21 @@ class _WaitingLineState:
         if self.wake_at is None or time < self.wake_at:
             self.wake_at, self.needs_saving = time, True
 
+    def get_thresholds(self, entries: list[_WaitingJobEntry], queue: str) -> list[int]:
+        """Return each sorted entry's Limit.threshold, less the room that earlier jobs need."""
+        thresholds, total_cost, reservation = [], 0, self.reservation
+        for entry in entries:
+            if (
+                reservation
+                and reservation.queue != queue
+                and reservation[:3] < entry[:3]
+            ):
+                total_cost += reservation.cost
+                reservation = None
+            total_cost += entry.cost
+            thresholds.append(entry.limit - total_cost + 1)
+        return thresholds
+
     def get_column_values(self) -> dict[str, object]:
         """Return the values to store in the line's row."""
         retention = (
@@ -156,6 +186,7 @@ class _WaitingLineState:
         return {
             "starts": json.dumps(starts, separators=(",", ":")),
             "shared": json.dumps(sorted(self.shared_limit_ids), separators=(",", ":")),
+            "reservation": self.reservation and json.dumps(self.reservation),
             "wake_at": self.wake_at and micros_to_datetime(self.wake_at),
             "used_at": micros_to_datetime(self.used_at),
             "kept_until": micros_to_datetime(kept_until),
@@ -256,6 +287,12 @@ class LockedWaitingLines:
                     decode_json_column(row.starts), row.per, self._now_micros
                 )
             )
+            # Workers of 0.4.0 leave the reservation behind when they empty a line.
+            reservation = (
+                _Reservation(*decode_json_column(row.reservation))
+                if row.reservation and row.wake_at
+                else None
+            )
             self._locked_lines_by_id[row.id] = _WaitingLineState(
                 row.id,
                 row.key,
@@ -265,6 +302,7 @@ class LockedWaitingLines:
                 has_waiting_jobs=row.wake_at is not None,
                 used_at=datetime_to_micros(row.used_at),
                 wake_at=datetime_to_micros(row.wake_at) if row.wake_at else None,
+                reservation=reservation,
             )
 
     def has_locked_all_limits(self, limits: list[Limit]) -> bool:
@@ -284,7 +322,7 @@ class LockedWaitingLines:
         available_times = [
             (
                 self._get_next_start_time(
-                    self._locked_lines_by_id[limit.waiting_line_id], limit.limit
+                    self._locked_lines_by_id[limit.waiting_line_id], limit.threshold
                 ),
                 limit,
             )
@@ -297,14 +335,12 @@ class LockedWaitingLines:
         for limit in limits if in_order else ():
             line = self._locked_lines_by_id[limit.waiting_line_id]
             front = self._get_first_entries(line, job.queue).values()
-            limits_ahead = [
-                entry.limit
-                for entry in front
-                if entry[:3] < sort_key and entry.job != job.id
-            ]
-            if self._count_startable_jobs(line, [*limits_ahead, limit.limit]) <= len(
-                limits_ahead
-            ):
+            ahead = sorted(
+                entry for entry in front if entry[:3] < sort_key and entry.job != job.id
+            )
+            own = _WaitingJobEntry(*sort_key, limit.limit, limit.cost, line.pk, pk=0)
+            thresholds = line.get_thresholds([*ahead, own], job.queue)
+            if self._count_startable_jobs(line, thresholds) <= len(ahead):
                 return limit
         return None
 
@@ -314,7 +350,7 @@ class LockedWaitingLines:
             line = self._locked_lines_by_id[limit.waiting_line_id]
             self._remove_job_from_line(line, job)
             if line.rate_window is not None:
-                line.rate_window.record_job_start()
+                line.rate_window.record_job_start(limit.cost)
                 line.needs_saving = True
             elif self._now_micros - line.used_at >= _USED_AT_PRECISION_MICROS:
                 # A key's line needs saving just often enough to keep it from being pruned.
@@ -378,15 +414,20 @@ class LockedWaitingLines:
                 due=due,
                 job=job.id,
                 limit=limit.limit,
+                cost=limit.cost,
                 awaits=_KEEPS_TURN if keeps_turn else awaited.pk,
             )
-            if keeps_turn:
+            if keeps_turn or limit.cost > 1:
+                # The other jobs of this claim mustn't overtake the job either.
                 self._get_first_entries(line, job.queue)[job.id] = _WaitingJobEntry(
-                    rank, due, job.id, limit.limit, _KEEPS_TURN, pk=0
+                    rank, due, job.id, limit.limit, limit.cost, entry.awaits, pk=0
                 )
             self._entries_to_create.append(entry)
-            # The new entry lets no other job start sooner.
-            line.check_by(self._get_next_start_time(line, limit.limit))
+            if limit.cost > 1:
+                line.check_by(self._now_micros)  # The check reserves the cost.
+            else:
+                # The new entry lets no other job start sooner.
+                line.check_by(self._get_next_start_time(line, limit.threshold))
 
     def save(self) -> None:
         """Write the pending changes to the database, and unblock the jobs that may now start."""
@@ -418,14 +459,44 @@ class LockedWaitingLines:
 
     def _check_line(self, line: _WaitingLineState) -> None:
         """Unblock the line's jobs that may start, and set the time of its next check."""
+        fronts = list(_iter_first_entries_per_queue(self._job_queryset, line.pk))
+        line.reservation = self._choose_reservation(fronts)
         times = []
-        for front, queue in _iter_first_entries_per_queue(self._job_queryset, line.pk):
+        for front, queue in fronts:
             wake_at, any_woken = self._wake_startable_jobs(line, front, queue)
             times.append(wake_at)
             self.has_blocked_or_woken_jobs |= any_woken
         if times and line.rate_window is None:
             self.used_slots_by_key[line.key] = self._count_used_slots(line.key)
         line.wake_at, line.needs_saving = min(times, default=None), True
+
+    def _choose_reservation(
+        self, fronts: list[tuple[list[_WaitingJobEntry], str]]
+    ) -> _Reservation | None:
+        """Return a reservation for the earliest job that has a cost and is first in its queue.
+
+        A woken job keeps its reservation only for a while, since its queue may be paused
+        or have no worker.
+        """
+        candidates = {
+            first.job: _Reservation(*first[:3], first.cost, queue)
+            for (first, *_), queue in fronts
+            if first.cost > 1
+        }
+        if not candidates:
+            return None
+        jobs = db.filter_by_ids(self._job_queryset, candidates).order_by()
+        return min(
+            (
+                candidates[pk]
+                for pk, blocked, woken in jobs.values_list(
+                    "pk", "blocked", "unblocked_at"
+                )
+                if blocked == Blocked.AWAITS_TURN_IN_LINE
+                or not self._is_turn_over(candidates[pk].due, woken)
+            ),
+            default=None,
+        )
 
     def _wake_startable_jobs(
         self, line: _WaitingLineState, front: list[_WaitingJobEntry], queue: str
@@ -435,17 +506,18 @@ class LockedWaitingLines:
         `front` has the first entries of that queue in the limit's waiting line. Return
         when to check the line again, and whether any job was unblocked.
         """
-        limits = [entry.limit for entry in front]
+        highest = max(entry.limit - entry.cost + 1 for entry in front)
         if (
             line.rate_window is None
             and line.used_at == self._now_micros
-            and self._count_used_slots(line.key) >= max(limits)
+            and self._count_used_slots(line.key) >= highest
         ):
             # This transaction has started, woken or first queued a job of the key, which
             # has room for none of these jobs. So outdated entries delay none of them, and
             # can stay until the next check.
             return self._get_next_poll_time(line), False
-        capacity = self._count_startable_jobs(line, limits)
+        thresholds = line.get_thresholds(front, queue)
+        capacity = self._count_startable_jobs(line, thresholds)
         # If the jobs just unblocked here were then blocked by another limit, the next
         # ones probably will be too. So unblock more jobs than this limit has room for.
         # Otherwise, a job that could start might wait a long time behind thousands that
@@ -475,16 +547,15 @@ class LockedWaitingLines:
             return self._now_micros, bool(woken)
         times = [self._get_next_poll_time(line)] if capacity or stale else []
         if capacity < len(front):
-            times.append(
-                self._get_next_start_time(line, front[capacity].limit - capacity)
-            )
-            # Jobs with the same key can have different limits. Suppose that the first
-            # job has a limit of 1 and is blocked, and the job behind it has a limit of
-            # 10. If the first job is cancelled, changed or deleted, the second can
-            # start, but nothing reports that. So also poll whenever the highest limit
-            # in the line has room. If only part of the line was read, assume the
-            # highest possible limit.
-            highest = max(limits) if len(front) < MAX_WOKEN_JOBS else MAX_INTEGER
+            times.append(self._get_next_start_time(line, thresholds[capacity]))
+            # Jobs with the same key can have different limits and costs. Suppose that the
+            # first job has a limit of 1 and is blocked, and the job behind it has a limit
+            # of 10. If the first job is cancelled, changed or deleted, the second can
+            # start, but nothing reports that. So also poll whenever there is room for any
+            # job in the line. If only part of the line was read, assume the highest
+            # possible limit.
+            if len(front) >= MAX_WOKEN_JOBS:
+                highest = MAX_INTEGER
             times.append(
                 max(
                     self._get_next_start_time(line, highest),
@@ -532,37 +603,42 @@ class LockedWaitingLines:
             if (
                 job.queue == queue
                 and not job.expired
-                and not self._has_lost_turn(entry, job.unblocked_at)
+                and not (
+                    entry.awaits == _KEEPS_TURN
+                    and self._is_turn_over(entry.due, job.unblocked_at)
+                )
                 and self._get_job_sort_key(job.priority, job.due, job.pk) == entry[:3]
-                and Limit(line.key, entry.limit, line.rate_period_seconds)
+                and Limit(line.key, entry.limit, line.rate_period_seconds, entry.cost)
                 in parse_limits(job.limits)
             ):
                 stale.remove(job.pk)
         return blocked, stale
 
-    def _has_lost_turn(self, entry: _WaitingJobEntry, woken: datetime | None) -> bool:
-        """Return whether the entry keeps a turn whose time is up."""
-        since = datetime_to_micros(woken) if woken else entry.due
-        allowed = max((since - entry.due) * _KEPT_TURN_FRACTION, _MIN_KEPT_TURN_MICROS)
-        return entry.awaits == _KEEPS_TURN and self._now_micros > since + allowed
+    def _is_turn_over(self, due: int, woken: datetime | None) -> bool:
+        """Return whether later jobs have left room for a woken job for long enough."""
+        since = datetime_to_micros(woken) if woken else due
+        allowed = max((since - due) * _KEPT_TURN_FRACTION, _MIN_KEPT_TURN_MICROS)
+        return self._now_micros > since + allowed
 
-    def _count_startable_jobs(self, line: _WaitingLineState, limits: list[int]) -> int:
-        """Return how many waiting jobs may start now. `limits` has each job's limit, in order."""
-        for jobs_ahead, limit in enumerate(limits[:MAX_WOKEN_JOBS]):
-            if self._get_next_start_time(line, limit - jobs_ahead) > self._now_micros:
+    def _count_startable_jobs(
+        self, line: _WaitingLineState, thresholds: list[int]
+    ) -> int:
+        """Return how many waiting jobs may start now, given the result of get_thresholds()."""
+        for jobs_ahead, threshold in enumerate(thresholds[:MAX_WOKEN_JOBS]):
+            if self._get_next_start_time(line, threshold) > self._now_micros:
                 return jobs_ahead
-        return min(len(limits), MAX_WOKEN_JOBS)
+        return min(len(thresholds), MAX_WOKEN_JOBS)
 
-    def _get_next_start_time(self, line: _WaitingLineState, limit: int) -> int:
-        """Return the time at which `limit` allows another job to start.
+    def _get_next_start_time(self, line: _WaitingLineState, threshold: int) -> int:
+        """Return the time at which the usage of the line's limit is below `threshold`.
 
         That time can't always be predicted. For example, a full concurrency key has
         room only when a running job ends. In such cases, return the time at which to
         check again.
         """
-        if line.rate_window is not None and limit > 0:
-            return line.rate_window.get_next_start_time(limit)
-        if line.rate_window is None and self._count_used_slots(line.key) < limit:
+        if line.rate_window is not None and threshold > 0:
+            return line.rate_window.get_next_start_time(threshold)
+        if line.rate_window is None and self._count_used_slots(line.key) < threshold:
             return self._now_micros
         return self._get_next_poll_time(line)
 
@@ -751,7 +827,7 @@ def get_exhausted_rate_limits(
     ):
         available_at = micros_to_datetime(
             RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(
-                rates[pk].limit
+                rates[pk].threshold
             )
         )
         if available_at > now:

@@ -1,4 +1,4 @@
-"""The sliding window of a rate limit, which counts recent job starts.
+"""The sliding window of a rate limit, which adds up the costs of recent job starts.
 
 Times are integer microseconds since the Unix epoch, from the database's clock, so that
 rounding errors can't cause a limit to be exceeded.
@@ -28,8 +28,8 @@ def micros_to_datetime(micros: int) -> datetime:
 class RateWindow:
     """The sliding window of a rate limit: the job starts in the `per` seconds before `now`.
 
-    `stored` is the saved state of an earlier window: a list of [time, number of
-    starts], oldest first.
+    `stored` is the saved state of an earlier window: a list of [time, cost], oldest
+    first. A start costs 1, unless its Rate says otherwise.
     """
 
     def __init__(self, stored: list[list[int]], per: float, now: int) -> None:
@@ -40,10 +40,10 @@ class RateWindow:
         # kept until a new start is recorded, because they would count again if the
         # clock were set back.
         self.job_starts_to_save = stored
-        self.job_starts_in_window: int = sum(map(itemgetter(1), self.recent_starts))
+        self.usage: int = sum(map(itemgetter(1), self.recent_starts))
 
-    def get_next_start_time(self, limit: int) -> int:
-        """Return the earliest time, now or later, at which `limit` allows another job to start."""
+    def get_next_start_time(self, threshold: int) -> int:
+        """Return the earliest time, now or later, at which the usage is below `threshold`."""
         # If the clock was set back, allow no start until it has caught up with the
         # latest recorded one. Otherwise the limit could be exceeded, because starts
         # that were already discarded as too old would count again.
@@ -52,24 +52,23 @@ class RateWindow:
             if self.recent_starts
             else self._now_micros
         )
-        remaining = self.job_starts_in_window
-        for timestamp, count in self.recent_starts:
-            if remaining < limit:
+        remaining = self.usage
+        for timestamp, cost in self.recent_starts:
+            if remaining < threshold:
                 break
-            remaining -= count
+            remaining -= cost
             available_at = max(available_at, timestamp + self._length_micros)
         return available_at
 
-    def record_job_start(self) -> None:
+    def record_job_start(self, cost: int = 1) -> None:
         """Record a job start at the current time."""
-        self.job_starts_in_window += 1
-        count = 1
+        self.usage += cost
         # To keep the list short, merge starts that are close together into one item
         # with the later time. The earlier starts then count towards the limit for
         # slightly too long, which errs on the safe side.
         bucket_size = (
             1
-            if self.job_starts_in_window <= MAX_EXACT_START_TIMES
+            if self.usage <= MAX_EXACT_START_TIMES
             else max(self._length_micros // MAX_EXACT_START_TIMES, 1)
         )
         if (
@@ -77,6 +76,6 @@ class RateWindow:
             and self.recent_starts[-1][0] // bucket_size
             == self._now_micros // bucket_size
         ):
-            count += self.recent_starts.pop()[1]
-        self.recent_starts.append([self._now_micros, count])
+            cost += self.recent_starts.pop()[1]
+        self.recent_starts.append([self._now_micros, cost])
         self.job_starts_to_save = self.recent_starts

@@ -22,12 +22,14 @@ class WaitingLine(models.Model):
     key = ExactCharField(max_length=MAX_KEY_LENGTH)
     # The length of the rate limit's window in seconds, or NULL for a concurrency key.
     per = models.FloatField(null=True)
-    # For a rate limit, the times at which jobs recently started, as [time, number of
-    # jobs] pairs. See concurrency/window.py.
+    # For a rate limit, the times at which jobs recently started, as [time, cost]
+    # pairs. See concurrency/window.py.
     starts = JSONTextField(default=list)
     # A job can have several limits. These are the limits that every job waiting here
     # has, each given as the id of its WaitingLine.
     shared = JSONTextField(default=list)
+    # The waiting job for whose cost the later jobs of other queues leave room, if any.
+    reservation = JSONTextField(null=True)
     # When a worker should next try to unblock the jobs in this line. NULL if and only
     # if the line is empty.
     wake_at = UTCDateTimeField(null=True)
@@ -67,6 +69,8 @@ class WaitingJob(models.Model):
     # The limit that this job was dispatched with: the number of starts per period for a
     # rate limit, or the number of simultaneous jobs for a concurrency key.
     limit = models.PositiveIntegerField()
+    # How much of the limit the job uses. Workers of 0.4.0 leave it NULL, which means 1.
+    cost = models.IntegerField(null=True)
     # The id of the WaitingLine whose limit is currently holding the job back. A job
     # with several limits can be in several lines at once. Its entries in the other
     # lines only save its place there.

@@ -55,4 +55,4 @@ def find_pinned_jobs(
 
 
 def _get_serial_keys(job: SharedJobRow) -> list[str]:
-    return [key for key, limit, per in get_limits(job) if limit == 1 and per is None]
+    return [key for key, limit, per, _ in get_limits(job) if limit == 1 and per is None]

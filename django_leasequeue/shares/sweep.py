@@ -152,7 +152,10 @@ class _LaneSweeper:
         self.is_short_of_turns = 2 * used > self._window
         # A rate may start no job for a long time, and then its whole limit at once.
         bursts = (
-            min((limit.limit for limit in get_limits(job) if limit.per), default=0)
+            min(
+                (rate.limit // rate.cost for rate in get_limits(job) if rate.per),
+                default=0,
+            )
             for job in jobs
             if job.blocked == Blocked.AWAITS_TURN_IN_LINE
         )

@@ -212,8 +212,9 @@ def test_options_in_task_annotations(configure, celery_task):
         {"concurrency": "api"},
         {"concurrency": [Concurrency("api"), "other"]},
         {"rate": Rate("api", 1, per=HOUR)},
+        {"rate": Rate("api", 5, per=HOUR, cost=3)},
     ],
-    ids=["key", "keys", "rate"],
+    ids=["key", "keys", "rate", "cost"],
 )
 def test_limits_of_a_send_also_hold_for_a_retry_that_is_a_new_job(options):
     retry_until.apply_async((1,), {"queue": "other"}, leasequeue=options)

@@ -379,8 +379,7 @@ def _explain_wait_for_limits(diagnostics: JobDiagnostics) -> list[Cause]:
     if Obstacle.NOT_DUE in diagnostics.obstacles:
         return []
     sentence = _(
-        "Its limits have room for the first job in line. It is waiting for a worker, or for "
-        "jobs ahead of it."
+        "None of its limits is used up. It is waiting for a worker, or for jobs ahead of it."
     )
     reached = _explain_exhausted_limits(
         diagnostics, parse_limits(diagnostics.job.limits)
@@ -403,10 +402,15 @@ def _explain_exhausted_limits(
             "s. The limit has room for the first job in line at %(at)s.",
             rate.limit,
         )
-        data = {**rate._asdict(), "at": next_start}
+        if rate.cost > 1:
+            sentence = _(
+                "It is waiting for its rate limit “%(key)s”: it costs %(cost)d of the %(limit)d "
+                "that jobs may use in %(per)s s. The limit has that much room at %(at)s."
+            )
+        data = {**rate.to_json(), "at": next_start}
         params = data | {"per": f"{rate.per:.12g}", "at": format_local_time(next_start)}
         causes.append(Cause(CauseKind.RATE_LIMITED, Sentence(sentence, params), data))
-    for key, limit, per in limits:
+    for key, limit, per, _cost in limits:
         if per is None and len(jobs := _get_slot_holders(diagnostics, key)) >= limit:
             causes.append(_explain_concurrency_slot_wait(key, limit, jobs))
     return causes

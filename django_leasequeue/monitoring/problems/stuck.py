@@ -249,7 +249,8 @@ def _find_exhausted_limits(
             # too.
             if (
                 rate.waiting_line_id in windows
-                and windows[rate.waiting_line_id].get_next_start_time(rate.limit) > at
+                and windows[rate.waiting_line_id].get_next_start_time(rate.threshold)
+                > at
             ):
                 used_up.add(rate)
     if keys:
@@ -324,14 +325,16 @@ def _find_ids_queued_for_limits(
         Subquery(same_line.values("job")[:1]),
         Subquery(valid.values("job")[:1]),
         Subquery(line.values("wake_at")),
+        Subquery(line.values("reservation")),
     )
     next_poll = now + timedelta(microseconds=waiting_lines.MAX_POLL_INTERVAL)
     justified_ids = set()
-    for pk, first, first_valid, wake_at in entries:
+    for pk, first, first_valid, wake_at, reservation in entries:
         # This job may be queued behind a leftover row, e.g. that of a cancelled job.
         # Workers only delete such rows at their next periodic check of the limit, so
-        # give them until then before calling this job stuck.
-        expected_by = now if first == pk else next_poll
+        # give them until then before calling this job stuck. A job that leaves room for
+        # another queue's job also waits for that check.
+        expected_by = now if first == pk and not reservation else next_poll
         if wake_at and (first_valid != pk or cutoff < wake_at <= expected_by):
             justified_ids.add(pk)
     return justified_ids

@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 from django.db.models import F, OuterRef, Subquery
+from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.concurrency.waiting_lines import WAITING_JOB_ORDERING
@@ -24,19 +25,20 @@ def will_rate_allow_a_job(options: WorkerOptions, seconds: float) -> bool:
         .filter(selected_queues_filter(options.selection))
         .exclude(in_paused_queues(Queue.objects.paused()))
         .order_by(*WAITING_JOB_ORDERING)
+        .annotate(threshold=F("limit") - Coalesce("cost", 1) + 1)
     )
     lines = (
         WaitingLine.objects.using(options.database)
         .filter(per__isnull=False, wake_at__lt=db.DatabaseNow(seconds))
         .order_by("wake_at")
         .values_list(
-            "starts", "per", Subquery(entries.values("limit")[:1]), DATABASE_NOW
+            "starts", "per", Subquery(entries.values("threshold")[:1]), DATABASE_NOW
         )
     )
     # `wake_at` alone isn't enough, since a long line is also polled while it is full.
     return any(
-        RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(limit)
+        RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(threshold)
         < datetime_to_micros(now + timedelta(seconds=seconds))
-        for starts, per, limit, now in lines[:_MAX_LINES_TO_READ]
-        if per and limit
+        for starts, per, threshold, now in lines[:_MAX_LINES_TO_READ]
+        if per and threshold
     )

@@ -112,14 +112,14 @@ def test_count_is_bounded(line_up, monkeypatch):
 
 
 def test_jobs_that_start_during_the_count_do_not_count_twice(monkeypatch):
-    count_jobs_ahead = backlog._count_jobs_ahead
+    count_jobs_ahead = backlog._find_jobs_ahead
 
     def count_and_claim(*args):
         counts = count_jobs_ahead(*args)
         claim_all()
         return counts
 
-    monkeypatch.setattr(backlog, "_count_jobs_ahead", count_and_claim)
+    monkeypatch.setattr(backlog, "_find_jobs_ahead", count_and_claim)
     assert str(get_cause(dispatch(3)[-1])).endswith("in 1 hour.")
 
 

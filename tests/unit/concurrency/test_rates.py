@@ -32,6 +32,20 @@ def test_invalid_rate(values, error, expected_text):
         Rate(*values)
 
 
+@pytest.mark.parametrize(
+    ("cost", "error", "expected_text"),
+    [
+        (0, ValueError, "cost of a rate must be at least 1"),
+        (1.5, TypeError, "cost of a rate must be an int"),
+        (True, TypeError, "cost of a rate must be an int"),
+        (11, ValueError, "cost of 11 could never start.* is 10. Split the work"),
+    ],
+)
+def test_invalid_cost(cost, error, expected_text):
+    with pytest.raises(error, match=expected_text):
+        Rate("k", 10, per=1, cost=cost)
+
+
 def test_period_may_be_a_timedelta():
     assert Rate("k", 1, per=timedelta(minutes=1)) == Rate("k", 1, per=60)
 
@@ -45,6 +59,7 @@ def test_period_may_be_a_timedelta():
             "The rate key .* not one of the task's arguments",
         ),
         ({"rate": [Rate("k", 1, 1)] * 11}, "at most 10"),
+        ({"rate": [Rate("k", 5, 1), Rate("k", 99, 1, cost=9)]}, "its own key"),
         ({"concurrency": ["a", "{nobody}"]}, "not one of the task's arguments"),
         ({"concurrency": ["a", Concurrency("b", supersedes=True)]}, "Only the first"),
     ],
