@@ -232,6 +232,41 @@ def test_old_worker_takes_a_termination_as_an_ordinary_cancel(
     )
 
 
+@pytest.mark.parametrize("unpacked", ["0.4.0"], indirect=True)
+def test_old_worker_runs_jobs_with_a_cost_without_that_rate(run, tmp_path):
+    imports = """
+from django_leasequeue import Rate, every
+from django_leasequeue.models import Schedule, WaitingLine
+from django_leasequeue.testing import run_jobs
+"""
+    run(
+        "new",
+        imports,
+        "call_command('migrate', verbosity=0)",
+        "dear, once = Rate('tokens', 10, per=3600, cost=6), Rate('requests', 1, per=3600)",
+        "for word in 'ab': tasks.note.using(rate=dear).dispatch(path, word)",
+        "run_jobs()",
+        "assert WaitingLine.objects.get().reservation",
+        "WaitingLine.objects.update(wake_at='2000-01-01T00:00Z')",
+        "for word in 'cd': tasks.note.using(rate=[dear, once]).dispatch(path, word)",
+        "for name, rate in ('dear', dear), ('once', once):",
+        "    rule = every(days=365, rate=rate, args=[path, name])",
+        "    Schedule.objects.put(name, tasks.note, rule)",
+        "Schedule.objects.update(since='2000-01-01T00:00Z', next_tick='2001-01-01T00:00Z')",
+    )
+    run(
+        "old",
+        imports,
+        "assert all(job.why() for job in Job.objects.all())",
+        "call_command('runjobs', '--for=5m', '--in-process')",
+        "assert Schedule.objects.get(problem_at__isnull=False).name == 'dear'",
+    )
+    log = tmp_path / "log"
+    assert sorted(log.read_text().splitlines()) == ["a new", "b old", "c old"]
+    run("new", imports, "run_jobs(through=3 * 3600)")
+    assert log.read_text().splitlines()[3:] == ["d new", "once new"]
+
+
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True)

@@ -16,7 +16,7 @@ from tests.model.reference import LOOP_LENGTH, UNFINISHED_STATUSES, call
 FEATURES = {
     "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
     "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25, "waits": 40, "loops": 20,
-    "shares": 30, "terminate": 50,
+    "shares": 30, "terminate": 50, "costs": 20,
 }  # fmt: skip
 # Maps operations to the feature without which they aren't drawn.
 REQUIRED_FEATURES = {
@@ -67,7 +67,13 @@ CHANGE_VALUES = {
     "max_attempts": [3],
     "limits": ["update", "reset"],
     "concurrency": [[], [("k", 1)], [("k", 2)], [("l", 1), ("k", 1)]],
-    "rate": [[], [("r", 1, 930)], [("r", 2, 930)], [("r", 1, 150)]],
+    "rate": [
+        [],
+        [("r", 1, 930)],
+        [("r", 2, 930)],
+        [("r", 1, 150)],
+        [("c", 10, 930, 4)],
+    ],
 }
 OUTCOME_VALUES = {
     "Succeeded": [1, 2, 3, Decimal("4.0"), None],
@@ -268,6 +274,9 @@ class RandomCalls:
         if self._maybe_use_feature("rate", 2, 3):
             periods = self._one_of([[930], [930], [150], [150, 930]])
             spec["rate"] = [("r", self._one_of([1, 1, 2]), per) for per in periods]
+        if self._maybe_use_feature("costs", 4, 5):
+            cost = self._one_of([4, 1, 3, 6, 10])
+            spec["rate"] = [*spec.get("rate", ()), ("c", 10, 930, cost)]
         return spec
 
     def _random_dependencies(self, earlier):

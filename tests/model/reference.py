@@ -87,6 +87,7 @@ class Limit(NamedTuple):
     key: str
     limit: int
     per: int | None = None
+    cost: int = 1
 
 
 class Turn(NamedTuple):
@@ -215,8 +216,8 @@ class Model:
         self.jobs = {}  # Maps name to Job, in creation order.
         self.pause_ends = {}  # Maps each queue to the end of its last pause.
         self.sweeps = 0
-        # Has one (key, period, time) entry for each time that a claim used up part of a
-        # rate limit.
+        # Has one (key, period, time, cost) entry for each time that a claim used up part
+        # of a rate limit.
         self.rate_usage = []
         # Maps (job name, claim count) to the worker's token, for each run that its
         # worker has not ended yet. This includes runs that have lost their lease.
@@ -870,11 +871,15 @@ class Model:
                 continue
             if not alone and self._must_yield_to_suspects(job):
                 continue
+            if self._must_leave_room(job):
+                continue
             if (
                 started is None
                 or job in chosen
                 or not (
-                    self._may_skip(job, chosen, limit) or self._may_yield(job, queues)
+                    self._may_skip(job, chosen, limit)
+                    or self._may_yield(job, queues)
+                    or self._may_leave_room(job)
                 )
             ):
                 runs.add(self._start_run(job, token))
@@ -888,6 +893,36 @@ class Model:
             and other.claim_order[:2] < job.claim_order[:2]
             and not _may_pass_by_turn(job, other)
             for other in self._ready_jobs([job.queue], alone=True)
+        )
+
+    def _earlier_jobs_with_a_cost(self, job):
+        """Return the due jobs that may be ahead of `job`, and have a cost in one of its rates."""
+        rates = {(limit.key, limit.per) for limit in job.limits}
+        return [
+            other
+            for other in self.jobs.values()
+            if other.status == "pending"
+            and other.run_at <= self.now
+            and other is not job
+            if any(o.cost > 1 and (o.key, o.per) in rates for o in other.limits)
+            if (other.claim_order, other.name) < (job.claim_order, job.name)
+            or (other.turn and other.priority == job.priority)
+        ]
+
+    def _must_leave_room(self, job):
+        """Return whether an earlier job of the queue waits only for room for its cost."""
+        return any(
+            (other.queue, other.suspect) == (job.queue, job.suspect)
+            and len(other.limits) == 1
+            and self._blocking_causes(other) == {"rate_limited"}
+            and not (self._has_expired(other) or other.turn or job.turn)
+            for other in self._earlier_jobs_with_a_cost(job)
+        )
+
+    def _may_leave_room(self, job):
+        """Return whether a job of another queue may have reserved its cost."""
+        return any(
+            other.queue != job.queue for other in self._earlier_jobs_with_a_cost(job)
         )
 
     def _may_yield(self, job, queues):
@@ -1024,15 +1059,18 @@ class Model:
         def used(key, per):
             if per:
                 return sum(
-                    s[:2] == (key, per) and s[2] + per > self.now
-                    for s in self.rate_usage
+                    cost
+                    for *name, started, cost in self.rate_usage
+                    if name == [key, per] and started + per > self.now
                 )
             running = (j for j in self.jobs.values() if j.status == "running")
             holders = (j for j in running if j.lease_ends > self.now)
             return sum((o.key, o.per) == (key, None) for j in holders for o in j.limits)
 
         return [
-            limit for limit in job.limits if used(limit.key, limit.per) >= limit.limit
+            limit
+            for limit in job.limits
+            if used(limit.key, limit.per) + limit.cost > limit.limit
         ]
 
     def _start_run(self, job, token):
@@ -1042,7 +1080,9 @@ class Model:
         job.is_first_run, job.has_started = not job.has_started, True
         job.awaits_retry = False
         self.rate_usage += [
-            (limit.key, limit.per, self.now) for limit in job.limits if limit.per
+            (limit.key, limit.per, self.now, limit.cost)
+            for limit in job.limits
+            if limit.per
         ]
         self.runs[job.name, job.claims] = token
         return job.name, job.claims

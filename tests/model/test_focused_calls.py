@@ -32,6 +32,10 @@ TERMINATION_WEIGHTS = {
     "dispatch": 6, "claim": 16, "claim_job": 16, "cancel": 16, "job_cancel": 2, "atomic": 1,
     "release": 12, "settle": 2, "retry": 24, "force_release": 1, "sleep": 1, "resume": 10,
 }  # fmt: skip
+COST_WEIGHTS = {
+    "dispatch": 14, "dispatch_many": 6, "claim": 20, "claim_job": 2, "settle": 6, "release": 2,
+    "change": 4, "cancel": 2, "retry": 2, "sleep": 4, "resume": 10,
+}  # fmt: skip
 RECOVERY_WEIGHTS = {
     "dispatch": 10, "claim": 20, "claim_job": 6, "release": 20, "settle": 3, "change": 4,
     "sleep": 2, "retry": 6, "record_step": 1, "resume": 10,
@@ -55,8 +59,9 @@ def shrinking_comparison():
         (["shares"], SHARE_WEIGHTS),
         (["terminate", "dedup"], TERMINATION_WEIGHTS),
         (["queues", "concurrency"], RECOVERY_WEIGHTS),
+        (["costs", "queues"], COST_WEIGHTS),
     ],
-    ids=["long_work", "shares", "termination", "recovery"],
+    ids=["long_work", "shares", "termination", "recovery", "costs"],
 )
 def test_feature_with_two_others(features, weights, seed):
     rng = random.Random(seed)
