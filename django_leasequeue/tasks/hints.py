@@ -1,8 +1,8 @@
 """Hints for an unknown option or attribute of a task.
 
 Spelling alone misleads: `max_retries` resembles `max_recoveries`, and `retry_delay`
-resembles `retry_on`. So the names that Celery, huey, RQ, django-q2 and Dramatiq use are
-listed here, each with its equivalent.
+resembles `retry_on`. So the names that Celery, huey, RQ, django-q2, Dramatiq and
+django-background-tasks use are listed here, each with its equivalent.
 """
 
 from collections.abc import Set
@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from typing import TypeVar
 
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES
-from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.options import SCHEDULE_HINT, TaskOptions
 
 T = TypeVar("T")
 
@@ -66,8 +66,11 @@ _EQUIVALENT_OPTIONS = _by_name(
         "rate_limit": ("rate", "Pass a django_leasequeue.Rate. All workers share it."),
         "depends_on": ("after", ""),
         "group_id": ("group", ""),
-        "description headers shadow task_name": ("meta", "It takes a dict."),
-        "unique": ("dedup", ""),
+        "creator description headers shadow task_name verbose_name": (
+            "meta",
+            "It takes a dict.",
+        ),
+        "remove_existing_tasks unique": ("dedup", ""),
         "id job_id task_id": (
             "dedup",
             "It prevents duplicates. The database assigns a job's id.",
@@ -83,7 +86,7 @@ _EQUIVALENT_OPTIONS = _by_name(
         "ack_failure": ("max_attempts", "By default, a failed job is not retried."),
         "link_error on_retry_exhausted": ("on_failure", "It takes a function."),
         "after_return hook": ("on_success", "Set 'on_failure' too."),
-        "cron repeat repeats run_every schedule_type validate_datetime": (
+        "cron repeat repeat_until repeats run_every schedule_type validate_datetime": (
             "schedule",
             "Pass django_leasequeue.cron(...) or every(...).",
         ),
@@ -130,7 +133,9 @@ _ATTRIBUTE_HINTS = _by_name(
         "chunks map starmap": (
             "Job.objects.dispatch_many([task.spec(x) for x in items]) stores many jobs."
         ),
-        "acall apply call call_local fn func run": "Call the task itself to run its function here.",
+        "acall apply call call_local fn func now run": (
+            "Call the task itself to run its function here."
+        ),
         "retry": "In the task, `raise django_leasequeue.Retry(delay=60)`, and set max_attempts.",
         "replace": "Dispatch the other task, and return.",
         "request": "With takes_context=True, the task's first argument describes the run.",
@@ -147,6 +152,8 @@ def get_option_hint(option: str, valid_names: Set[str]) -> str:
     """Return a hint for an option that isn't in `valid_names`, or "" if there is none."""
     if option in _OTHER_OPTION_HINTS:
         return _OTHER_OPTION_HINTS[option]
+    if option == "schedule":
+        return f"{SCHEDULE_HINT} For a periodic task, pass 'schedule' to @task."
     equivalent, note = _EQUIVALENT_OPTIONS.get(option, (option, ""))
     if equivalent in valid_names:
         hint = f"Did you mean {equivalent!r}?"

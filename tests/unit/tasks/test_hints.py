@@ -2,8 +2,10 @@
 
 import copy
 import re
+from datetime import timedelta
 
 import pytest
+from django.utils import timezone
 
 from django_leasequeue import task
 from django_leasequeue.models import Job
@@ -26,13 +28,13 @@ OPTIONS_BY_HINT = {
     "'queue'": "queue_name routing_key cluster",
     "'retention'": "ignore_result result_ttl failure_ttl save store_results",
     "'max_recoveries'": "acks_late reject_on_worker_lost",
-    "'dedup'": "task_id job_id id unique",
+    "'dedup'": "task_id job_id id unique remove_existing_tasks",
     "'on_failure'": "link_error on_retry_exhausted hook",
     "'rate'": "rate_limit",
     "'after'": "depends_on link",
-    "'meta'": "headers description",
+    "'meta'": "headers description verbose_name creator",
     "'priority'": "at_front",
-    "'schedule'": "repeat run_every",
+    "'schedule'": "repeat repeat_until run_every",
     "'eager'": "sync",
     "MIDDLEWARE": "base",
     "JSON": "serializer",
@@ -43,7 +45,7 @@ ATTRIBUTES_BY_HINT = {
     "using(delay=60": "apply_async apply_async_on_commit schedule send_with_options",
     "spec()": "s si signature message",
     "dispatch_many(": "map starmap chunks",
-    "Call the task": "apply run call_local fn",
+    "Call the task": "apply run call_local fn now",
     "Retry(": "retry",
     "takes_context": "request update_state",
     "cancel()": "revoke",
@@ -78,6 +80,25 @@ def test_hint_says_where_the_option_belongs():
     assert get_hint(dispatch, database="") == "Pass 'database' to the task's using()."
     assert get_hint(task, max_retries=3).endswith("It includes the first run.")
     assert get_hint(task, colour=3).startswith("Valid choices are aliases, ")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [lambda **options: task(**options)(lambda: None), a_task.using, dispatch],
+    ids=["task", "using", "dispatch"],
+)
+def test_time_given_as_a_schedule_suggests_a_delay(call):
+    """django-background-tasks takes each of these values, and runs the job once."""
+    for value in [0, 60, timedelta(minutes=1), timezone.now(), {"run_at": 60}]:
+        with pytest.raises(TypeError, match=r"repeats the task.*'delay' or 'run_at'"):
+            call(schedule=value)
+
+
+@pytest.mark.parametrize("value", ["0 3 * * *", ["0 3 * * *"]])
+def test_cron_expression_given_as_a_schedule_suggests_no_delay(value):
+    with pytest.raises(TypeError, match="must be cron") as caught:
+        task(name="report", schedule=value)(lambda: None)
+    assert "delay" not in str(caught.value)
 
 
 def test_tables_name_real_options_and_hide_none():

@@ -461,3 +461,24 @@ def test_columns_of_a_row(settings):
 def test_every_without_a_unit_suggests_a_keyword(interval):
     with pytest.raises(TypeError, match=r"unit as a keyword.*every\(seconds=60\)"):
         every(interval)
+
+
+@pytest.mark.parametrize("unit", ["months", "years", "minute", "milliseconds"])
+def test_every_with_an_unknown_unit_lists_the_units(unit):
+    hint = r"weeks, days, hours, minutes and seconds\. For months or years, use cron"
+    with pytest.raises(ValueError, match=f"needs an interval.*{hint}"):
+        every(**{unit: 1})
+    with pytest.raises(TypeError, match=rf"every\(\) has no option '{unit}'.*{hint}"):
+        every(days=1, **{unit: 1})
+
+
+@pytest.mark.parametrize("option", ["timezone", "hour", "kind"])
+def test_cron_with_an_unknown_option_lists_the_options(option):
+    message = rf"^cron\(\) has no option '{option}'\. Valid choices are tz, name, args,"
+    with pytest.raises(TypeError, match=message):
+        cron("0 3 * * *", **{option: "UTC"})
+
+
+def test_every_does_not_offer_tz_as_an_option():
+    with pytest.raises(TypeError, match="Valid choices are name, args,"):
+        every(days=1, timezone="UTC")
