@@ -1,10 +1,11 @@
 """Tests that a task ported by the tables of coming_from.md behaves like the original.
 
-Both sides of a row are read from the page. Celery's side runs on the real Celery. huey
-isn't installed, so its tests state what huey 3.5 does.
+Both sides of a row are read from the page. Celery's side runs on the real Celery. The
+other queues aren't installed, so their tests state what the page's versions do.
 """
 
 import contextlib
+import functools
 import re
 import uuid
 from datetime import UTC, date, datetime, time, timedelta
@@ -19,11 +20,11 @@ from celery.signals import task_retry
 from django.db import transaction
 from kombu.utils import json as celery_json
 
-from django_leasequeue import Cancel, Retry, Snooze, chain, clock, cron
+from django_leasequeue import Cancel, Dedup, Retry, Snooze, chain, clock, cron, every
 from django_leasequeue.backoff import Exponential, Fixed
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules.times import CronTimes
-from django_leasequeue.testing import run_jobs, simulate_crash
+from django_leasequeue.testing import moving_clock, run_jobs, simulate_crash
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
@@ -31,8 +32,9 @@ pytestmark = pytest.mark.django_db
 DOC_TEXT = (ROOT / "docs/reference/coming_from.md").read_text()
 NAMES = {
     item.__name__: item
-    for item in (Cancel, Exponential, Fixed, Retry, Snooze, chain, cron, crontab)
-}
+    for item in (Cancel, Dedup, Exponential, Fixed, Retry, Schedule, Snooze)
+} | {"chain": chain, "cron": cron, "crontab": crontab, "every": every}
+DAY = timedelta(days=1)
 YEAR_START = datetime(2027, 1, 1, tzinfo=UTC)
 
 
@@ -83,11 +85,11 @@ def get_celery_waits(task):
     return waits
 
 
-def get_port_waits(function, options):
+def get_port_waits(function, options, through=DAY):
     """Run a job with its retries, and return the seconds that it waited before each."""
     with temporary_task(function, name="port", **options) as task:
         task.dispatch()
-        runs = run_jobs(through=timedelta(days=1), raises=False)
+        runs = run_jobs(through=through, raises=False)
     return [
         round((run.job.run_at - run.job.last_attempted_at).total_seconds(), -1)
         for run, _ in pairwise(runs)
@@ -104,6 +106,45 @@ def raising(error):
 def get_fire_times(schedule):
     times = CronTimes(schedule.text, schedule.zone).after(YEAR_START)
     return list(takewhile(lambda at: at.year == YEAR_START.year, times))
+
+
+def get_delay(job):
+    return round((job.run_at - job.created_at).total_seconds())
+
+
+# --- Any queue
+
+
+def test_job_has_no_time_limit_unless_one_is_set(settings):
+    def has_deadline(context):
+        return context.deadline is not None
+
+    with temporary_task(has_deadline, name="limit", takes_context=True) as task:
+        task.dispatch()
+        assert run_jobs()[0].job.result is False
+        settings.LEASEQUEUE = {"TIMEOUT": 180}
+        task.dispatch()
+        assert run_jobs()[0].job.result is True
+
+
+def test_options_of_other_queues_are_arguments_of_dispatch():
+    options = {"timeout": 5, "hook": "shop.done", "sync": True, "schedule": 60}
+    with temporary_task(lambda **kwargs: kwargs, name="echo") as task:
+        task.dispatch(**options)
+        assert run_jobs()[0].job.result == options
+
+
+def test_job_skips_a_decorator_above_the_task():
+    def shout(function):
+        return functools.wraps(function)(lambda: function().upper())
+
+    with temporary_task(lambda: "above", name="above") as task:
+        assert shout(task)() == "ABOVE"
+        Job.objects.dispatch("above")
+        assert run_jobs()[0].job.result == "above"
+    with temporary_task(shout(lambda: "below"), name="below"):
+        Job.objects.dispatch("below")
+        assert run_jobs()[0].job.result == "BELOW"
 
 
 # --- Celery
@@ -305,3 +346,142 @@ def test_huey_crontab(settings):
 def test_rq_retries():
     options = get_port_options("retry=Retry(max=3, interval=30)")
     assert get_port_waits(raising(KeyError), options) == [30] * 3
+
+
+def test_first_argument_of_a_classmethod_arrives_as_cls():
+    with temporary_task(lambda cls, pk=None: [cls, pk], name="build") as task:
+
+        class Report:
+            build = classmethod(task)
+
+        Report.build.dispatch(7)
+        assert run_jobs()[0].job.result == [7, None]
+
+
+# --- django-q2
+
+
+def test_daily_schedule_first_runs_after_a_day():
+    daily = eval(get_port("Schedule.DAILY"), dict(NAMES))
+    with temporary_task(lambda: None, name="daily") as task, moving_clock():
+        Schedule.objects.put("daily", task, daily)
+        assert run_jobs(through=DAY * 0.99, schedules=True) == []
+        assert len(run_jobs(through=DAY * 0.02, schedules=True)) == 1
+
+
+@pytest.mark.parametrize(
+    ("originals", "days", "count"),
+    [([], 3, 1), (["catch_up"], 3, 3), (["catch_up"], 101, 100)],
+)
+def test_catch_up(originals, days, count):
+    daily = every(days=1, **get_port_options(*originals))
+    with temporary_task(lambda: None, name="daily") as task, moving_clock():
+        Schedule.objects.put("daily", task, daily)
+        assert run_jobs(schedules=True) == []
+        run_jobs(through=DAY * (days + 0.5))  # No worker fires the schedule.
+        assert len(run_jobs(schedules=True)) == count
+
+
+def test_cron_with_six_fields(settings):
+    settings.TIME_ZONE = "UTC"
+    times = get_fire_times(eval(get_port('cron="0 3 * * * 0"'), dict(NAMES)))
+    assert times == [YEAR_START + timedelta(days=n, hours=3) for n in range(365)]
+    times = get_fire_times(cron("0 3 * * * 0"))
+    assert (len(times), {at.isoweekday() for at in times}) == (52 * 24, {7})
+
+
+# --- Dramatiq and django-background-tasks
+
+
+@pytest.mark.parametrize(
+    ("original", "delay", "priority"),
+    [
+        ("notify.send(7)", 0, 0),
+        ("notify.send_with_options(args=(7,), delay=60000)", 60, 0),
+        ("remind(7)", 0, 0),
+        ("remind(7, schedule=60, priority=5)", 60, 5),
+    ],
+)
+def test_calls(original, delay, priority):
+    with temporary_task(lambda pk: None, name="port") as task:
+        job, _ = eval(get_port(original), {"notify": task, "remind": task})
+    job.refresh_from_db()
+    assert (job.args, get_delay(job), job.priority) == ([7], delay, priority)
+
+
+@pytest.mark.parametrize(
+    ("originals", "minimum", "maximum"),
+    [([], 15, 7 * 86400), (["min_backoff=5000, max_backoff=60000"], 5, 60)],
+)
+def test_dramatiq_retries(originals, minimum, maximum):
+    """Dramatiq doubles its minimum for each retry, and waits up to twice that long."""
+    options = get_port_options("max_retries=20", *originals)
+    assert len(get_port_waits(raising(KeyError), options, through=DAY * 100)) == 20
+    for retries in range(20):
+        longest = min(2 * minimum * 2**retries, maximum)
+        for _ in range(20):
+            assert longest / 2 <= options["backoff"](retries + 1) <= longest
+
+
+def test_dramatiq_exceptions():
+    options = get_port_options("max_retries=20", "throws=(KeyError,)")
+    assert get_port_waits(raising(KeyError), options) == []
+    port = get_port("raise Retry(delay=60000)")
+    assert get_port_waits(lambda: exec(port, dict(NAMES)), options) == [60] * 20
+
+
+def test_dramatiq_time_limits():
+    options = get_port_options("time_limit=600000", "max_age=60000")
+    options |= {"max_attempts": 2, "backoff": Fixed(120)}
+    assert get_port_waits(raising(KeyError), options) == [120]
+    with temporary_task(lambda: None, name="late", **options) as task, moving_clock():
+        assert task.options.get_timeout("default") == 600
+        job, _ = task.dispatch()
+        run_jobs(through=61, exclude="default")
+        run_jobs()
+    job.refresh_from_db()
+    assert (job.status, job.attempts) == ("cancelled", 0)
+
+
+def test_dramatiq_priorities_keep_their_order():
+    with temporary_task(lambda label: label, name="label") as task:
+        task.using(**get_port_options("priority=10")).dispatch("last")
+        task.dispatch("first")
+        assert [run.job.result for run in run_jobs()] == ["first", "last"]
+
+
+def test_two_callbacks_see_every_failed_attempt():
+    retried, failed = [], []
+    options = {
+        "max_attempts": 3,
+        "on_retry": lambda ended: retried.append(ended.attempt),
+        "on_failure": lambda ended: failed.append(ended.attempt),
+    }
+    get_port_waits(raising(KeyError), options)
+    assert (retried, failed) == ([1, 2], [3])
+
+
+def test_background_task_retries():
+    options = get_port_options("MAX_ATTEMPTS = 25")
+    waits = get_port_waits(raising(KeyError), options, through=DAY * 30)
+    assert len(waits) == 24
+    assert waits == pytest.approx([n**4 + 5 for n in range(1, 25)], abs=10)
+
+
+def test_remove_existing_tasks():
+    options = get_port_options("remove_existing_tasks=True")
+    with temporary_task(lambda pk: None, name="remind", **options) as task:
+        for pk, delay in [(7, 600), (8, 600), (7, 3600)]:
+            task.using(delay=delay).dispatch(pk)
+    delays = [
+        (job.args, round(get_delay(job), -2)) for job in Job.objects.order_by("pk")
+    ]
+    assert delays == [([7], 3600), ([8], 600)]
+
+
+def test_repeat_until():
+    port = get_port("remind(7, repeat=Task.DAILY, repeat_until=end)")
+    with temporary_task(lambda pk: pk, name="remind") as task, moving_clock():
+        eval(port, {**NAMES, "remind": task, "end": datetime.now(UTC) + DAY * 2.5})
+        runs = run_jobs(through=DAY * 5, schedules=True)
+    assert [run.job.result for run in runs] == [7, 7]

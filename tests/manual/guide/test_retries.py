@@ -3,6 +3,7 @@
 import pytest
 
 import django_leasequeue
+from django_leasequeue.backoff import Exponential
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support import documents
 
@@ -28,6 +29,11 @@ def test_the_attempts_outlast_an_hour(page):
         assert run_jobs(through=3600)[-1].word == "to be retried"
         assert run_jobs(through=3600, raises=False)[-1].word == "failed"
     assert create_label.call_count == 10
+
+
+def test_exponential_stops_growing_at_five_minutes():
+    backoff = Exponential(base=60, factor=4, jitter=0)
+    assert [backoff(attempt) for attempt in range(1, 5)] == [60, 240, 300, 300]
 
 
 def test_missing_and_cancelled_orders_are_not_retried(page):
