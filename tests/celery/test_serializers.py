@@ -89,6 +89,23 @@ def test_result_that_json_cannot_encode_fails_the_task(celery_task):
     assert isinstance(result.result, EncodeError)
 
 
+def test_numpy_result_is_left_to_the_serializer_of_celery(configure, celery_task):
+    numpy = pytest.importorskip("numpy", reason="Requires the `language-models` extra")
+
+    @celery_task
+    def embed():
+        return numpy.ones(2)
+
+    result = embed.delay()
+    assert run_all() == ["failed"]
+    assert isinstance(result.result, EncodeError)
+
+    configure(result_serializer="pickle", accept_content=["json", "pickle"])
+    result = embed.delay()
+    run_jobs()
+    assert type(result.get()) is numpy.ndarray
+
+
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 @pytest.mark.parametrize("compression", ["gzip", "bzip2"])
 def test_compression(configure, serializer, compression):

@@ -395,7 +395,8 @@ def _iter_string_forms(value: Any) -> Iterator[str]:
         if isinstance(value, UUID):
             yield value.hex  # Databases without a UUID type quote this form.
         elif isinstance(value, date | time):
-            yield value.isoformat()
+            # Pydantic writes UTC as "Z".
+            yield from (value.isoformat(), value.isoformat().replace("+00:00", "Z"))
     if isinstance(value, dict | list | tuple):
         for item in value:
             # Include dict keys, since a KeyError's message quotes the key.

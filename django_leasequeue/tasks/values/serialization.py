@@ -9,19 +9,23 @@ exception is SafeString, which is loaded as str: rendering a template returns on
 Arguments and results may also hold UUIDs, decimals, dates, times and durations, which
 are written as typed JSON (typed_json.py). For tuples and enums, see annotations.py.
 
-Results are converted where that loses no data, for example from a tuple to a list,
-because the task has already done its work by the time its result could be rejected.
+Results are converted where that loses no data, for example from a tuple or a NumPy array
+to a list, because the task has already done its work by the time its result could be rejected.
 """
 
 import datetime
 import json
 import math
+import operator
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import suppress
 from dataclasses import is_dataclass
 from decimal import Decimal
 from enum import Enum
+from functools import partial
+from itertools import accumulate
 from json.encoder import encode_basestring_ascii as _quoted
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -33,6 +37,7 @@ from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
 from django_leasequeue import typed_json
+from django_leasequeue.tasks.tracebacks import get_class_path
 from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils.storable_text import find_unstorable_character
 
@@ -116,21 +121,19 @@ def try_dump_result(
 ) -> tuple[str | None, str | None]:
     """Return (JSON, None) for a task's return value, or (None, reason) if it can't be stored.
 
-    If the value has an unsupported type, `mark_enums(value)` is tried instead.
+    If the value has an unsupported type, it is tried again after `mark_enums(value)`, and
+    with plain values in place of those of NumPy and Pydantic.
     """
+    dump_result = partial(
+        dump, label="result", max_bytes=max_bytes, convert=True, typed=True, keys=True
+    )
     try:
-        text = dump(
-            value,
-            label="result",
-            max_bytes=max_bytes,
-            convert=True,
-            typed=True,
-            keys=True,
-        )
-        return text, None
+        with suppress(TypeError):
+            return dump_result(value), None
+        if mark_enums is not None:
+            value = mark_enums(value)
+        return dump_result(_simplify_result(value, max_bytes)), None
     except (TypeError, ValueError) as error:
-        if mark_enums is not None and isinstance(error, TypeError):
-            return try_dump_result(mark_enums(value), max_bytes)
         return None, str(error)
 
 
@@ -174,6 +177,75 @@ _encode_json = json.JSONEncoder(
     ensure_ascii=True, check_circular=False, allow_nan=False, separators=(",", ":")
 ).encode
 _json_decoder = json.JSONDecoder(parse_constant=_reject_nan_and_infinity)
+
+
+# Results from NumPy and Pydantic
+#
+# Their classes are recognized by name, so that neither library is imported.
+
+_NUMPY_SCALAR = "numpy.generic"
+_NUMPY_ARRAY = "numpy.ndarray"
+_PYDANTIC_MODEL = "pydantic.main.BaseModel"
+# The values of dtype.kind for booleans, numbers, strings and objects. With other kinds,
+# tolist() can lose meaning: it returns a time in nanoseconds as an int.
+_PLAIN_NUMPY_KINDS = frozenset("biufUTO")
+
+
+def _simplify_result(result: Any, max_bytes: int) -> Any:
+    """Return a copy with plain values in place of NumPy's values and Pydantic's models.
+
+    A value that can't be converted is left for dump() to reject.
+    """
+    size = 0
+
+    def check_size(length: int) -> None:
+        # Each item takes at least one byte of JSON.
+        if length > max_bytes:
+            raise _too_large_error("result", max_bytes)
+
+    def simplify(value: Any, depth: int) -> Any:
+        nonlocal size
+        size += 1
+        check_size(size)
+        if type(value) in _JSON_SCALAR_TYPES or depth > MAX_NESTING_DEPTH:
+            return value
+        library_class = _find_library_class(type(value))
+        if library_class == _NUMPY_ARRAY:
+            # As lists, a large array would take many times its memory.
+            check_size(size + sum(accumulate(value.shape, operator.mul)))
+        value = _convert_library_value(value, library_class)
+        json_type = _get_json_type(type(value))
+        if json_type is list:
+            return [simplify(item, depth + 1) for item in value]
+        if json_type is dict:
+            return {
+                simplify_key(key): simplify(item, depth + 1)
+                for key, item in value.items()
+            }
+        return value
+
+    def simplify_key(key: Any) -> Any:
+        if type(key) is str or _find_library_class(type(key)) != _NUMPY_SCALAR:
+            return key
+        return _convert_library_value(key, _NUMPY_SCALAR)
+
+    return simplify(result, 0)
+
+
+def _convert_library_value(value: Any, library_class: str | None) -> Any:
+    # A model's errors and warnings are dropped, because they may quote a secret field.
+    with suppress(Exception):
+        if library_class == _PYDANTIC_MODEL:
+            return value.model_dump(mode="json", warnings=False)
+        if library_class and value.dtype.kind in _PLAIN_NUMPY_KINDS:
+            return value.tolist()
+    return value
+
+
+def _find_library_class(value_type: type) -> str | None:
+    """Return the path of the NumPy or Pydantic class that a type inherits from, or None."""
+    paths = map(get_class_path, value_type.__mro__)
+    return next((path for path in paths if path in _LIBRARY_HINTS), None)
 
 
 # Full validation of arbitrary values
@@ -467,6 +539,8 @@ _SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
 
 def get_conversion_hint(value_type: type) -> str:
     """Return a hint, such as "use str(value)", on what to pass instead of this type."""
+    if library_class := _find_library_class(value_type):
+        return _LIBRARY_HINTS[library_class]
     for classes, hint in _CONVERSION_HINTS:
         if issubclass(value_type, classes):
             return hint
@@ -507,6 +581,12 @@ _CONVERSION_HINTS = (
     (list, "use list(value); JSON would not preserve its type"),
     (dict, "use dict(value); JSON would not preserve its type"),
 )
+
+_LIBRARY_HINTS = {
+    _NUMPY_SCALAR: "use value.item()",
+    _NUMPY_ARRAY: "use value.tolist()",
+    _PYDANTIC_MODEL: 'use value.model_dump(mode="json")',
+}
 
 _DEFAULT_CONVERSION_HINT = (
     "use only None, bool, int, float, str, list, and dict with str keys"

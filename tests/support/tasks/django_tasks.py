@@ -58,6 +58,13 @@ def return_function():
 
 
 @task()
+def return_array():
+    import numpy
+
+    return numpy.ones(2)
+
+
+@task()
 def fail(kind="ValueError"):
     kinds = {
         "ValueError": ValueError("as asked"),
