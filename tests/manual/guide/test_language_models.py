@@ -1,0 +1,228 @@
+"""Run the examples in docs/guide/language_models.md, with the real client and a local server."""
+
+from unittest import mock
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.contrib.auth.models import User
+from django.urls import clear_url_caches
+
+from django_leasequeue.models import Job
+from django_leasequeue.testing import moving_clock, run_jobs
+from tests.manual.model_server import Reply, serve_model
+from tests.manual.shop import append_to_module
+from tests.support.helpers import eventually
+
+pytest.importorskip("openai", reason="Requires the `language-models` extra")
+
+QUESTION, EMAIL = "Which tea goes with fish?", "ann@example.com"
+URLS = """\
+from django.urls import path
+from shop import views
+
+urlpatterns = [path("<int:job_id>/", views.stop_answer)]
+"""
+WORKER_SETTINGS = """\
+from tests.settings import *
+
+INSTALLED_APPS = ["django_leasequeue", "tests", "shop"]
+del MIDDLEWARE, TEMPLATES, ROOT_URLCONF
+LLM_URL, LLM_KEY, LLM_MODEL = {url!r}, "key", "small"
+"""
+# The worker has no mail server.
+NO_MAIL = """
+def send_mail(*args):
+    return 1
+"""
+SEARCH = """\
+from types import SimpleNamespace
+
+import numpy
+from tests.tasks import announce_then_wait
+
+def load_model():
+    announce_then_wait({path!r}, "loading")
+    return SimpleNamespace(encode=lambda text: numpy.full(2, len(text), "float32"))
+"""
+
+# A worker's system checks connect to every database.
+uses_worker = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with serve_model() as server:
+        yield server
+
+
+@pytest.fixture
+def page(manual, server, settings):
+    settings.LLM_URL, settings.LLM_KEY, settings.LLM_MODEL = server.url, "key", "small"
+    return manual("guide/language_models.md")
+
+
+@pytest.fixture
+def tasks(page, server):
+    page.run("")
+    assert page.shop.tasks.client.base_url == f"{server.url}/"
+    return page.shop.tasks
+
+
+@pytest.fixture
+def start_worker(server, worker_process, tmp_path):
+    (tmp_path / "shop_settings.py").write_text(WORKER_SETTINGS.format(url=server.url))
+    env = {"DJANGO_SETTINGS_MODULE": "shop_settings", "PYTHONPATH": str(tmp_path)}
+    return lambda *arguments: worker_process(*arguments, env=env)
+
+
+@async_to_sync
+async def run_in_one_loop(tasks, **options):
+    """Run the jobs with a new client, as the reference on testing says, and return the runs."""
+    async with tasks.AsyncOpenAI(
+        base_url=tasks.client.base_url,
+        api_key="key",
+        max_retries=tasks.client.max_retries,
+    ) as client:
+        with mock.patch.object(tasks, "client", client):
+            return await sync_to_async(run_jobs)(raises=False, **options)
+
+
+def test_retry_after_a_failed_mail_does_not_pay_again(tasks, server, mailoutbox):
+    server.replies = [Reply("Green", " tea.").end()]
+    job, _ = tasks.answer.dispatch(QUESTION, EMAIL)
+    with moving_clock():
+        with mock.patch.object(tasks, "send_mail", side_effect=OSError):
+            run_in_one_loop(tasks)
+        assert not mailoutbox
+        run_in_one_loop(tasks, through=600)
+    assert job.wait(0) == "Green tea."
+    assert [(mail.body, mail.to) for mail in mailoutbox] == [("Green tea.", [EMAIL])]
+    [request] = server.requests
+    assert request["messages"] == [{"role": "user", "content": QUESTION}]
+
+
+def test_budget_holds_back_the_job_whose_tokens_do_not_fit(tasks, server):
+    server.replies = [Reply("Yes.").end() for _ in range(4)]
+    # Each of these questions is estimated at 61,000 tokens.
+    for _ in range(4):
+        tasks.answer.dispatch("tea" * 60_000, EMAIL)
+    with moving_clock():
+        assert len(run_in_one_loop(tasks, through=30)) == 3
+        assert len(run_in_one_loop(tasks, through=60)) == 1
+    assert len(server.requests) == 4
+
+
+def test_retry_that_skips_the_call_is_charged_too(tasks, server):
+    server.replies = [Reply("Yes.").end()]
+    # The budget has room for one start of this job.
+    tasks.answer.dispatch("tea" * 100_000, EMAIL)
+    with moving_clock(), mock.patch.object(tasks, "send_mail", side_effect=OSError):
+        assert len(run_in_one_loop(tasks, through=50)) == 1
+        assert len(run_in_one_loop(tasks, through=50)) == 1
+    assert len(server.requests) == 1
+
+
+@pytest.mark.parametrize(
+    "error, attempts",
+    [
+        ((429, "rate_limit_exceeded"), 1),
+        ((429, "insufficient_quota"), 2),
+        ((500, None), 2),
+    ],
+)
+def test_each_request_is_a_start_and_a_429_uses_no_attempt(
+    tasks, server, error, attempts
+):
+    server.replies = [error, Reply("Yes.").end()]
+    job, _ = tasks.answer.dispatch(QUESTION, EMAIL)
+    assert len(run_in_one_loop(tasks, through=600)) == len(server.requests) == 2
+    job.refresh_from_db()
+    assert (job.result, job.attempts) == ("Yes.", attempts)
+
+
+def test_client_repeats_requests_by_default(tasks, server):
+    assert tasks.AsyncOpenAI(base_url=server.url, api_key="key").max_retries == 2
+
+
+@uses_worker
+@pytest.mark.linux
+@pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "writing"])
+def test_stop_button(page, tasks, server, start_worker, client, is_silent):
+    page.run("Partial text and a Stop button")
+    append_to_module("tasks", NO_MAIL)
+    append_to_module("urls", URLS)
+    page.settings.ROOT_URLCONF = "shop.urls"
+    clear_url_caches()
+    ann, bob = map(User.objects.create_user, ["ann", "bob"])
+    server.replies = [
+        reply := Reply("Green", " tea"),
+        *(Reply("Yes.").end() for _ in "ab"),
+    ]
+    job, _ = tasks.answer.using(meta={"user_id": ann.pk}).dispatch(QUESTION, EMAIL)
+    # Without a supervisor, nothing is terminated, so the task has to stop by itself.
+    start_worker(*[] if is_silent else ["--in-process"])
+    eventually(lambda: (Job.objects.get().progress or {}).get("data") == "Green tea")
+
+    url = f"/{job.pk}/"
+    assert client.post(url).status_code == 302
+    client.force_login(bob)
+    assert client.post(url).status_code == 404
+    client.force_login(ann)
+    assert client.post(url).status_code == 204
+
+    def has_stopped():
+        if not is_silent:
+            reply.send(".")
+        job.refresh_from_db()
+        return job.status == "cancelled"
+
+    eventually(has_stopped)
+    eventually(reply.is_abandoned)
+    assert job.progress["data"].rstrip(".") == "Green tea"
+
+    # The same process goes on, and its next jobs share a connection.
+    assert job.worker
+    for _ in range(2):
+        later, _ = tasks.answer.dispatch(QUESTION, EMAIL)
+        assert later.wait(timeout=30) == "Yes."
+        later.refresh_from_db()
+        assert later.worker == job.worker
+    assert server.ports[1] == server.ports[2]
+
+
+@pytest.fixture
+def embed_four_texts(page, start_worker, announcement, tmp_path):
+    """Return a function that starts a worker with a job for each of its threads."""
+
+    def start():
+        page.run("Load a local model once")
+        (tmp_path / "shop/search.py").write_text(SEARCH.format(path=announcement.path))
+        Job.objects.dispatch_many([page.shop.tasks.embed.spec("tea")] * 4)
+        return start_worker("--drain", "--processes", 1)
+
+    return start
+
+
+@uses_worker
+@pytest.mark.linux
+def test_local_model_is_loaded_once_before_any_job(embed_four_texts, announcement):
+    worker = embed_four_texts()
+    announcement.wait()
+    assert Job.objects.pending().count() == 4
+    announcement.release(4)
+    assert worker.wait() == 0
+    assert announcement.is_silent()
+    assert [job.result for job in Job.objects.all()] == [[3.0, 3.0]] * 4
+
+
+@uses_worker
+@pytest.mark.linux
+def test_cache_alone_loads_the_model_in_each_thread(
+    page, embed_four_texts, announcement
+):
+    page.text = page.text.replace("@receiver(worker_started)\n", "")
+    worker = embed_four_texts()
+    assert len({announcement.wait() for _ in range(4)}) == 1, "Not in one process."
+    announcement.release(4)
+    assert worker.wait() == 0
