@@ -37,7 +37,6 @@ from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
 from django_leasequeue import typed_json
-from django_leasequeue.tasks.tracebacks import get_class_path
 from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils.storable_text import find_unstorable_character
 
@@ -244,8 +243,11 @@ def _convert_library_value(value: Any, library_class: str | None) -> Any:
 
 def _find_library_class(value_type: type) -> str | None:
     """Return the path of the NumPy or Pydantic class that a type inherits from, or None."""
-    paths = map(get_class_path, value_type.__mro__)
-    return next((path for path in paths if path in _LIBRARY_HINTS), None)
+    for cls in value_type.__mro__:
+        path = f"{getattr(cls, '__module__', '')}.{cls.__qualname__}"
+        if path in _LIBRARY_HINTS:
+            return path
+    return None
 
 
 # Full validation of arbitrary values
