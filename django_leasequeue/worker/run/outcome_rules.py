@@ -81,6 +81,7 @@ from django_leasequeue.worker.error_redaction import (
     note_result,
     redact_error,
 )
+from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.reporting.log import log_job_message, logger, plural
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
 
@@ -128,9 +129,11 @@ def get_outcome_for_return_value(
         return context.suspension
     if value is None:
         return _SUCCEEDED_WITH_NONE
-    text, problem = try_dump_result(
-        value, conf.max_result_bytes, task.annotations.mark_result
-    )
+    # A Pydantic model's serializers and computed fields may be slow, which isn't a stall.
+    with UserCodeBlock():
+        text, problem = try_dump_result(
+            value, conf.max_result_bytes, task.annotations.mark_result
+        )
     if problem is None:
         if text and task.redaction:
             # The error of a callback may quote the result.

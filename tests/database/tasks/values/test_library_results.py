@@ -12,6 +12,7 @@ from django.core.management import call_command
 from django_leasequeue.exceptions import JobFailed, UnsupportedResult
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker import liveness
 from tests.support.job_rows import temporary_task
 from tests.support.tasks import django_tasks
 
@@ -39,6 +40,19 @@ def test_job_keeps_the_plain_values():
 
     job, _ = run(rank)
     assert job.wait(0) == {"reply": {"text": "yes"}, "score": 0.5, "vector": [1, 1]}
+
+
+def test_computed_field_runs_as_user_code():
+    """Otherwise a slow one would count as a stall, and the finished task would run again."""
+    blocks_before = len(liveness._open_user_code_blocks)
+
+    class Probe(pydantic.BaseModel):
+        @pydantic.computed_field
+        def blocks(self) -> int:
+            return len(liveness._open_user_code_blocks) - blocks_before
+
+    job, _ = run(lambda: Probe())
+    assert job.wait(0) == {"blocks": 1}
 
 
 @pytest.mark.parametrize(
