@@ -111,9 +111,7 @@ class Rate:
         )
         per = to_seconds(self.per, label="per", minimum=MIN_RATE_WINDOW_SECONDS)
         object.__setattr__(self, "per", per)
-        check_integer(
-            "The cost of a rate", self.cost, range_description=_LIMIT_RANGE_MESSAGE
-        )
+        check_integer("The cost of a rate", self.cost)
         if self.cost > self.limit:
             raise ValueError(
                 f"A job with a cost of {self.cost:,} could never start, because the limit of "
@@ -326,16 +324,17 @@ def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
     - `limits` lists all limits if there is a rate limit or more than one key. Otherwise
       it is None.
 
-    If two limits have the same key and period, only the stricter one is kept: that with
-    the higher cost, or else that with the lower limit.
+    If two limits have the same key and period, they are merged into one with the lower
+    limit and the higher cost.
     """
     smallest: dict[tuple[str, float | None], Limit] = {}
     for limit in sorted(limits, key=lambda limit: limit.per is not None):
-        smallest[limit.key, limit.per] = min(
-            limit,
-            smallest.get((limit.key, limit.per), limit),
-            key=lambda limit: (-limit.cost, limit.limit),
-        )
+        if other := smallest.get((limit.key, limit.per)):
+            lower = min(limit.limit, other.limit)
+            # A cost above the limit would make the entry invalid.
+            cost = min(max(limit.cost, other.cost), lower)
+            limit = limit._replace(limit=lower, cost=cost)
+        smallest[limit.key, limit.per] = limit
     first = next((limit for limit in smallest.values() if limit.per is None), None)
     stored = [limit.to_json() for limit in smallest.values()]
     return {

@@ -19,8 +19,8 @@ recent start times.
 - If later jobs have taken another of its limits meanwhile, the job keeps its turn for a
   while. Otherwise it could move between two busy lines forever.
 - Each queue has its own order in a line, so cheap jobs of one queue would use up a rate
-  before it ever had room for a job with a cost in another. Each check therefore reserves
-  the cost of one job, and later jobs of other queues leave that much room.
+  before it ever had room for a job with a cost in another. So the queues take turns to
+  reserve the cost of their first job, and the other queues leave that much room.
 
 Entries are only changed while their line is locked. So cancelling, changing or deleting
 a job leaves its entries in place. They are deleted when they reach the front of the
@@ -117,13 +117,12 @@ class _WaitingJobEntry(NamedTuple):
 
 
 class _Reservation(NamedTuple):
-    """The cost of a waiting job, for which later jobs of other queues leave room."""
+    """The cost of a waiting job, for which other queues leave room from the time `since`."""
 
-    rank: int
-    due: int
     job: int
     cost: int
     queue: str
+    since: int
 
 
 @dataclass(slots=True)
@@ -158,17 +157,14 @@ class _WaitingLineState:
         if self.wake_at is None or time < self.wake_at:
             self.wake_at, self.needs_saving = time, True
 
-    def get_thresholds(self, entries: list[_WaitingJobEntry], queue: str) -> list[int]:
-        """Return each sorted entry's Limit.threshold, less the room that earlier jobs need."""
+    def get_thresholds(
+        self, entries: list[_WaitingJobEntry], queue: str, now: int
+    ) -> list[int]:
+        """Return each sorted entry's Limit.threshold, less the room that other jobs need."""
         thresholds, total_cost, reservation = [], 0, self.reservation
+        if reservation and reservation.queue != queue and reservation.since <= now:
+            total_cost = reservation.cost
         for entry in entries:
-            if (
-                reservation
-                and reservation.queue != queue
-                and reservation[:3] < entry[:3]
-            ):
-                total_cost += reservation.cost
-                reservation = None
             total_cost += entry.cost
             thresholds.append(entry.limit - total_cost + 1)
         return thresholds
@@ -339,7 +335,7 @@ class LockedWaitingLines:
                 entry for entry in front if entry[:3] < sort_key and entry.job != job.id
             )
             own = _WaitingJobEntry(*sort_key, limit.limit, limit.cost, line.pk, pk=0)
-            thresholds = line.get_thresholds([*ahead, own], job.queue)
+            thresholds = line.get_thresholds([*ahead, own], job.queue, self._now_micros)
             if self._count_startable_jobs(line, thresholds) <= len(ahead):
                 return limit
         return None
@@ -424,7 +420,7 @@ class LockedWaitingLines:
                 )
             self._entries_to_create.append(entry)
             if limit.cost > 1:
-                line.check_by(self._now_micros)  # The check reserves the cost.
+                line.check_by(self._now_micros)  # The check may reserve the cost.
             else:
                 # The new entry lets no other job start sooner.
                 line.check_by(self._get_next_start_time(line, limit.threshold))
@@ -460,7 +456,7 @@ class LockedWaitingLines:
     def _check_line(self, line: _WaitingLineState) -> None:
         """Unblock the line's jobs that may start, and set the time of its next check."""
         fronts = list(_iter_first_entries_per_queue(self._job_queryset, line.pk))
-        line.reservation = self._choose_reservation(fronts)
+        line.reservation = self._choose_reservation(line, fronts)
         times = []
         for front, queue in fronts:
             wake_at, any_woken = self._wake_startable_jobs(line, front, queue)
@@ -471,30 +467,41 @@ class LockedWaitingLines:
         line.wake_at, line.needs_saving = min(times, default=None), True
 
     def _choose_reservation(
-        self, fronts: list[tuple[list[_WaitingJobEntry], str]]
+        self, line: _WaitingLineState, fronts: list[tuple[list[_WaitingJobEntry], str]]
     ) -> _Reservation | None:
-        """Return a reservation for the earliest job that has a cost and is first in its queue.
+        """Keep the line's reservation, or pass it on to the next queue whose first job has a cost.
 
-        A woken job keeps its reservation only for a while, since its queue may be paused
-        or have no worker.
+        A reservation takes effect after one period. Otherwise a backlog would always
+        have one, and keep the cheaper jobs of other queues from starting.
         """
-        candidates = {
-            first.job: _Reservation(*first[:3], first.cost, queue)
-            for (first, *_), queue in fronts
-            if first.cost > 1
+        firsts = {
+            first.job: (queue, first) for (first, *_), queue in fronts if first.cost > 1
         }
-        if not candidates:
+        if not firsts:
             return None
-        jobs = db.filter_by_ids(self._job_queryset, candidates).order_by()
+        period = round((line.rate_period_seconds or 0) * MICROS_PER_SECOND)
+        current, candidates = line.reservation, []
+        jobs = db.filter_by_ids(self._job_queryset, firsts).order_by()
+        for pk, blocked, woken in jobs.values_list("pk", "blocked", "unblocked_at"):
+            queue, entry = firsts[pk]
+            is_woken = blocked != Blocked.AWAITS_TURN_IN_LINE
+            if is_woken and self._is_turn_over(entry.due, woken):
+                continue  # The queue may be paused, or have no worker.
+            # One period empties the window. A job that stays blocked for a second period
+            # is held back by something else, so its reservation ends.
+            if (
+                current
+                and current[:3] == (pk, entry.cost, queue)
+                and (is_woken or self._now_micros < current.since + 2 * period)
+            ):
+                return current
+            candidates.append(
+                _Reservation(pk, entry.cost, queue, self._now_micros + period)
+            )
+        previous_queue = current.queue if current else ""
         return min(
-            (
-                candidates[pk]
-                for pk, blocked, woken in jobs.values_list(
-                    "pk", "blocked", "unblocked_at"
-                )
-                if blocked == Blocked.AWAITS_TURN_IN_LINE
-                or not self._is_turn_over(candidates[pk].due, woken)
-            ),
+            candidates,
+            key=lambda candidate: (candidate.queue <= previous_queue, candidate.queue),
             default=None,
         )
 
@@ -516,7 +523,7 @@ class LockedWaitingLines:
             # has room for none of these jobs. So outdated entries delay none of them, and
             # can stay until the next check.
             return self._get_next_poll_time(line), False
-        thresholds = line.get_thresholds(front, queue)
+        thresholds = line.get_thresholds(front, queue, self._now_micros)
         capacity = self._count_startable_jobs(line, thresholds)
         # If the jobs just unblocked here were then blocked by another limit, the next
         # ones probably will be too. So unblock more jobs than this limit has room for.

@@ -28,7 +28,7 @@ class WaitingLine(models.Model):
     # A job can have several limits. These are the limits that every job waiting here
     # has, each given as the id of its WaitingLine.
     shared = JSONTextField(default=list)
-    # The waiting job for whose cost the later jobs of other queues leave room, if any.
+    # The waiting job for whose cost the jobs of other queues leave room, if any.
     reservation = JSONTextField(null=True)
     # When a worker should next try to unblock the jobs in this line. NULL if and only
     # if the line is empty.

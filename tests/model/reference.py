@@ -895,8 +895,8 @@ class Model:
             for other in self._ready_jobs([job.queue], alone=True)
         )
 
-    def _earlier_jobs_with_a_cost(self, job):
-        """Return the due jobs that may be ahead of `job`, and have a cost in one of its rates."""
+    def _rivals_with_a_cost(self, job):
+        """Return the other due jobs that have a cost in one of the job's rates."""
         rates = {(limit.key, limit.per) for limit in job.limits}
         return [
             other
@@ -905,24 +905,26 @@ class Model:
             and other.run_at <= self.now
             and other is not job
             if any(o.cost > 1 and (o.key, o.per) in rates for o in other.limits)
-            if (other.claim_order, other.name) < (job.claim_order, job.name)
-            or (other.turn and other.priority == job.priority)
         ]
 
     def _must_leave_room(self, job):
         """Return whether an earlier job of the queue waits only for room for its cost."""
         return any(
             (other.queue, other.suspect) == (job.queue, job.suspect)
+            and (other.claim_order, other.name) < (job.claim_order, job.name)
             and len(other.limits) == 1
             and self._blocking_causes(other) == {"rate_limited"}
             and not (self._has_expired(other) or other.turn or job.turn)
-            for other in self._earlier_jobs_with_a_cost(job)
+            for other in self._rivals_with_a_cost(job)
         )
 
     def _may_leave_room(self, job):
-        """Return whether a job of another queue may have reserved its cost."""
+        """Return whether a job of another queue has waited long enough to reserve its cost."""
         return any(
-            other.queue != job.queue for other in self._earlier_jobs_with_a_cost(job)
+            limit.cost > 1 and other.run_at + limit.per <= self.now
+            for other in self._rivals_with_a_cost(job)
+            if other.queue != job.queue
+            for limit in other.limits
         )
 
     def _may_yield(self, job, queues):

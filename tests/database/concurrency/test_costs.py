@@ -145,46 +145,94 @@ def test_cheap_jobs_do_not_starve_a_dear_job(
 
     run_for(60)
     [dear] = dispatch(98, **dear_options)
-    assert dear in run_for(70)
-    clock.move(HOUR)
-    run()
+    assert dear in run_for(130 if "queue" in dear_options else 70)
+    for _ in range(2):
+        clock.move(HOUR)
+        run()
     assert not Job.objects.pending().exists()
 
 
-def test_other_queue_uses_the_room_that_the_reservation_leaves(clock):
+def reserve(clock, cost):
+    """Let a job of the queue z wait until its reservation takes effect, and return its id."""
     dispatch(50)
-    [dear] = dispatch(60, queue="z")
+    [dear] = dispatch(cost, queue="z")
     run(queues="default,z")
-    clock.move(HOUR)
-    fitting, _ = dispatch(40, 1)
+    clock.move(HOUR * 0.9)
+    dispatch(50)
+    assert len(run()) == 1
+    clock.move(HOUR * 0.2)
+    assert run() == []
+    return dear
+
+
+def test_other_queues_use_the_room_that_a_reservation_leaves(clock):
+    dear = reserve(clock, 60)
+    fitting, _ = dispatch(40, 1, priority=1)
+    assert run() == []
+    clock.move(HOUR * 0.9)
     assert run(queues="default") == [fitting]
     assert run() == [dear]
 
 
-def test_earlier_job_of_another_queue_ignores_the_reservation():
-    [earlier] = dispatch(10, queue="a")
-    dispatch(50, 60)
-    run(queues="default")
-    assert run() == [earlier]
+@pytest.mark.parametrize(
+    ("bulk_cost", "chat_cost"), [(10, 2), (10, 10), (2, 10), (1, 90), (2, 90)]
+)
+def test_backlog_does_not_shut_out_another_queue(clock, bulk_cost, chat_cost):
+    def run_for(steps):
+        started = []
+        for _ in range(steps):
+            clock.move(HOUR / 10 + 1)
+            started += run(queues="chat,bulk")
+        return started
+
+    # Spread the starts over the period, so that room appears only in small parts.
+    for _ in range(10):
+        dispatch(10, queue="bulk")
+        run_for(1)
+    dispatch(*[bulk_cost] * (300 // bulk_cost), queue="bulk")
+    run()
+    [chat] = dispatch(chat_cost, queue="chat")
+    assert chat in run_for(1 if chat_cost <= 10 else 23)
+    assert Job.objects.pending().exists()
 
 
 def test_paused_queue_holds_up_other_queues_only_for_a_while(clock):
-    dispatch(50, 100, queue="z")
-    run()
+    reserve(clock, 100)
     Queue.objects.pause("z")
     [cheap] = dispatch(1)
+    clock.move(HOUR * 0.9)
     assert run() == []
-    clock.move(HOUR)
-    assert run() == []
-    clock.move(HOUR / 3)
+    clock.move(HOUR * 0.6)
     assert run() == [cheap]
+
+
+def test_reservation_ends_if_the_job_finds_no_room(clock):
+    reserve(clock, 100)
+    [cheap] = dispatch(1)
+    started = []
+    for _ in range(5):
+        clock.move(HOUR / 2)
+        dispatch(1, queue="z", priority=1)
+        started += run()
+    assert cheap in started
+
+
+def test_reservations_in_two_rates_do_not_deadlock(clock):
+    rates = {"a": [tokens(60), tokens(41, "out")], "b": [tokens(41), tokens(60, "out")]}
+    dispatch(100, also=[tokens(100, "out")])
+    run()
+    for queue in "abab":
+        add.using(rate=rates[queue], queue=queue).dispatch(1, 2)
+    for _ in range(24):
+        run()
+        clock.move(HOUR / 2)
+    assert not Job.objects.pending().exists()
 
 
 @pytest.mark.parametrize("queue", ["default", "z"])
 def test_waiting_for_a_cost_is_no_problem_and_no_busy_loop(clock, queue):
-    dispatch(50, 60, queue=queue)
-    run()
-    [cheap] = dispatch(1)
+    reserve(clock, 60)
+    [cheap] = dispatch(1, queue=queue)
     run()
     clock.move(HOUR / 2)
     run()
@@ -193,6 +241,14 @@ def test_waiting_for_a_cost_is_no_problem_and_no_busy_loop(clock, queue):
     with capture_statements() as sent:
         assert claim() == []
     assert not [sql for sql in sent if "UPDATE leasequeue_waitingline" in sql]
+
+
+def test_reservation_that_an_earlier_release_left_behind_is_ignored(clock):
+    dear = reserve(clock, 100)
+    Job.objects.filter(pk=dear).delete()
+    WaitingJob.objects.all().delete()
+    WaitingLine.objects.update(wake_at=None)
+    assert dispatch(1) == ids(claim())
 
 
 def test_second_rate_limits_the_requests(clock):
@@ -243,12 +299,14 @@ def test_entry_of_an_earlier_release_costs_one(clock):
     assert run() == waiting
 
 
-def test_cost_counts_against_the_rate_of_a_queue(settings):
-    queues = {"default": {"RATE": {"limit": 100, "per": HOUR}}}
+@pytest.mark.parametrize(("cost", "expected"), [(9, 9), (99, 10)])
+def test_cost_counts_against_the_rate_of_a_queue(settings, cost, expected):
+    queues = {"default": {"RATE": {"limit": 10, "per": HOUR}}}
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": queues}
-    dear = add.using(rate=tokens(99, "queue:default")).dispatch(1, 2).job
-    plain, _ = (add.dispatch(1, 2).job for _ in range(2))
-    assert run() == [dear.pk, plain.pk]
+    job = add.using(rate=tokens(cost, "queue:default")).dispatch(1, 2).job
+    assert job.limits == [
+        {"key": "queue:default", "limit": 10, "per": HOUR, "cost": expected}
+    ]
 
 
 @pytest.mark.parametrize(
