@@ -283,10 +283,9 @@ class LockedWaitingLines:
                     decode_json_column(row.starts), row.per, self._now_micros
                 )
             )
-            # Workers of 0.4.0 leave the reservation behind when they empty a line.
             reservation = (
                 _Reservation(*decode_json_column(row.reservation))
-                if row.reservation and row.wake_at
+                if row.reservation
                 else None
             )
             self._locked_lines_by_id[row.id] = _WaitingLineState(

@@ -243,12 +243,12 @@ def test_waiting_for_a_cost_is_no_problem_and_no_busy_loop(clock, queue):
     assert not [sql for sql in sent if "UPDATE leasequeue_waitingline" in sql]
 
 
-def test_reservation_that_an_earlier_release_left_behind_is_ignored(clock):
+def test_reservation_that_an_earlier_release_left_behind_is_dropped(clock):
     dear = reserve(clock, 100)
     Job.objects.filter(pk=dear).delete()
     WaitingJob.objects.all().delete()
     WaitingLine.objects.update(wake_at=None)
-    assert dispatch(1) == ids(claim())
+    assert dispatch(1) == run()
 
 
 def test_second_rate_limits_the_requests(clock):
