@@ -6,9 +6,10 @@ import uuid
 import pytest
 
 from django_leasequeue.admin import base
-from django_leasequeue.models import Queue
+from django_leasequeue.models import Queue, Schedule
+from tests.admin.pages import JOBS, create_long_steps, create_step
 from tests.browser import shop
-from tests.browser.chrome import PHONE
+from tests.browser.chrome import DESKTOP, PHONE
 from tests.browser.pages import get_linked_paths
 from tests.support.factories import JobFactory, make_worker
 from tests.support.scheduling import create_schedule
@@ -32,6 +33,21 @@ return [...document.querySelectorAll('#result_list tbody :is(th, td)')]
   .filter(one => one.checkVisibility())
   .map(one => [one.classList[0], one.getBoundingClientRect()])
   .map(([name, box]) => [name, box.left, box.right]);
+"""
+# This script returns the short words in tables that are broken across lines.
+GET_BROKEN_WORDS_SCRIPT = r"""
+const found = new Set(), range = new Range();
+for (const table of document.querySelectorAll('#content table')) {
+  const texts = document.createTreeWalker(table, NodeFilter.SHOW_TEXT);
+  while (texts.nextNode()) {
+    for (const word of texts.currentNode.data.matchAll(/(?<!\S)\w{2,12}(?!\w)/g)) {
+      range.setStart(texts.currentNode, word.index);
+      range.setEnd(texts.currentNode, word.index + word[0].length);
+      if (new Set([...range.getClientRects()].map(box => box.top)).size > 1) found.add(word[0]);
+    }
+  }
+}
+return [...found];
 """
 LONG_TASK = "integrations.webhooks.tasks.deliver_webhook_to_partner_endpoint"
 LONG_NAME = "billing_high_priority_customers_europe"
@@ -99,6 +115,35 @@ def test_lists_fit_a_phone_and_a_desktop(visitor, settings):
         for size in (PHONE, (1280, 900)):
             visitor.set_viewport(size)
             assert_columns_fit(visitor, dict.fromkeys(columns, 40))
+
+
+@pytest.mark.parametrize(
+    "path", ["7/change/", "7/retry/", "dashboard/", "errors/", "tasks/"]
+)
+def test_long_values_neither_squeeze_columns_nor_widen_the_page(visitor, path):
+    paragraph, digest = "A sentence of the answer. " * 30, "0a1b2c3d" * 12
+    error = {"exception_class": "builtins.KeyError", "message": paragraph}
+    job = JobFactory(pk=7, failed=True, task=LONG_TASK, queue=LONG_NAME, errors=[error])
+    create_step(job, name="search", result=paragraph)
+    create_step(job, name=digest, result=digest * 5, worker=digest)
+    create_long_steps(job, digest)
+    JobFactory(task=LONG_TASK, queue=LONG_NAME, share=digest, scheduled=True)
+    JobFactory(task=LONG_TASK, leased=True, worker="busy")
+    Queue.objects.pause(LONG_NAME, by="ann", reason=paragraph[:200])
+    make_worker(name="busy", queues=[f"{LONG_NAME}_{number}" for number in range(6)])
+    create_schedule(name="often")
+    minutes = ",".join(map(str, range(0, 60, 2)))
+    Schedule.objects.update(
+        kind="cron", expression=f"{minutes} * * * *", problem=paragraph
+    )
+    visitor.open(f"{JOBS}{path}")
+    for size in (DESKTOP, PHONE):
+        visitor.set_viewport(size)
+        assert visitor.run(GET_BROKEN_WORDS_SCRIPT) == [], size
+        assert visitor.run("return document.documentElement.scrollWidth") <= size[0]
+    # Beside the sidebar, a tablet has too little room for some tables.
+    visitor.set_viewport((800, 900))
+    assert visitor.run(GET_BROKEN_WORDS_SCRIPT) == []
 
 
 def test_links_do_not_cover_the_title(visitor, settings):
