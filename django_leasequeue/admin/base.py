@@ -201,8 +201,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         the template's "admin:" URLs at this admin site.
         """
         request.current_app = self.admin_site.name
+        context = self.admin_site.each_context(request)
+        _highlight_one_sidebar_entry(context.get("available_apps", []), request.path)
         return {
-            **self.admin_site.each_context(request),
+            **context,
             "title": title,
             "opts": self.opts,
             "hides_summaries": not can_view_summaries(self.admin_site, request),
@@ -294,6 +296,20 @@ class AdminUrlBuilder:
             return ""
         name = f"{model._meta.model_name}_{page}"
         return get_admin_url(self._site.name, name, *args, **query)
+
+
+def _highlight_one_sidebar_entry(apps: list[dict[str, Any]], path: str) -> None:
+    """Keep the sidebar from highlighting "Jobs" on a page with an entry of its own.
+
+    Django highlights each entry whose URL is a part of the path, and these pages lie
+    below the job list. With an empty query, the list's URL no longer matches.
+    """
+    entries = [entry for app in apps for entry in app.get("models", [])]
+    if any(entry.get("admin_url") == path for entry in entries):
+        for entry in entries:
+            url = entry.get("admin_url")
+            if url and url != path and path.startswith(url):
+                entry["admin_url"] = f"{url}?"
 
 
 def can_view_summaries(site: admin.AdminSite, request: HttpRequest) -> bool:

@@ -178,14 +178,6 @@ def get_overview_context(
         ended_since=since.isoformat(),
     )
     return {
-        "lists": [
-            {
-                "label": model._meta.verbose_name_plural,
-                "url": urls.changelist_url(model),
-            }
-            for model in (Queue, Worker, Schedule)
-            if urls.changelist_url(model)
-        ],
         "figures": figures,
         "queues_url": urls.changelist_url(Queue),
         "workers_url": urls.changelist_url(Worker),

@@ -388,6 +388,43 @@ def test_admin_pages_link_to_dashboard(admin_client):
         assert f'href="{DASHBOARD}">Dashboard</a>' in page(admin_client, url)
 
 
+@pytest.mark.core
+@pytest.mark.parametrize("route", ["", "dashboard/", "errors/", "groups/", "tasks/"])
+def test_sidebar_highlights_only_the_current_page(admin_client, route):
+    html = page(admin_client, JOBS + route)
+    sidebar = html.partition('id="nav-sidebar"')[2].partition("</nav>")[0]
+    assert re.findall(r'href="([^"]*)" aria-current', sidebar) == [JOBS + route]
+    assert sidebar.count("current-model") == 1
+    [jobs_url] = re.findall(r'href="([^"]*)"[^>]*>Jobs<', sidebar)
+    assert jobs_url.removesuffix("?") == JOBS
+
+
+@pytest.mark.urls("tests.admin.dashboard.test_dashboard")
+def test_sidebar_highlights_jobs_if_the_page_has_no_entry(admin_client):
+    html = page(admin_client, "/back/leasequeue/job/dashboard/")
+    assert 'class="model-job current-model"' in html
+
+
+def test_dashboard_has_the_same_buttons_as_other_pages(admin_client):
+    for url in (DASHBOARD, JOBS, WORKERS, f"{JOBS}errors/", "/admin/leasequeue/"):
+        labels = re.findall(
+            r'leasequeue-tool"><a [^>]*>(.*?)<', page(admin_client, url)
+        )
+        assert (
+            ", ".join(labels) == "Dashboard, Jobs, Errors, Tasks, Groups, Start a task"
+        )
+
+
+@pytest.mark.parametrize("model", ["queue", "worker", "schedule"])
+def test_section_links_to_its_list_if_the_user_may_view_it(client, user, model):
+    """A phone has no sidebar that would lead there."""
+    link = f'href="/admin/leasequeue/{model}/"'
+    user("view_job")
+    assert link not in page(client, REGION)
+    user(f"view_{model}")
+    assert link in page(client, REGION)
+
+
 def test_admin_index_links_to_pages_without_a_model(client, user):
     pages = {"errors": "Errors", "groups": "Job groups", "tasks": "Tasks"}
     links = [f'href="{JOBS}{name}/">{label}</a>' for name, label in pages.items()]
