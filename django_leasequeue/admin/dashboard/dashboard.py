@@ -64,7 +64,7 @@ from django_leasequeue.utils.time_formats import (
 # Seconds between automatic refreshes of the dashboard.
 REFRESH_INTERVAL_SECONDS = 5
 # How far back the dashboard counts failed jobs. If this changes, also update the labels
-# that say "the last hour".
+# that say "last hour".
 FAILURE_WINDOW_SECONDS = 3600.0
 
 
@@ -289,7 +289,7 @@ def _build_summary_tiles(
             "url": urls.changelist_url(Worker, state="live"),
         },
         {
-            "label": _("Failed in the last hour"),
+            "label": _("Still failed, last hour"),
             "value": display.format_count(figures.failed, figures.failed_more),
             "bad": bool(figures.failed),
             "url": failed_url,

@@ -22,7 +22,7 @@ from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.runs import run_counts
-from django_leasequeue.monitoring.trends import floor_to_minute
+from django_leasequeue.monitoring.trends import floor_to_minute, record_minute_counts
 from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
@@ -142,7 +142,7 @@ def test_queue_table_and_summary_tiles(admin_client):
         "Running": "1",
         "Live workers": "1",
         "Busy threads": "unknown",
-        "Failed in the last hour": "0",
+        "Still failed, last hour": "0",
     }
 
 
@@ -252,7 +252,7 @@ def test_failure_table(admin_client):
         f"tests.tasks.add post 1 {other.pk} 3 minutes ago",
     ]
     assert "as asked" not in html
-    assert summary_tiles(html)["Failed in the last hour"] == "4"
+    assert summary_tiles(html)["Still failed, last hour"] == "4"
 
 
 def test_wait_and_run_times(admin_client):
@@ -315,7 +315,23 @@ def test_charts(admin_client):
     assert html.count('role="img"') == 2
     assert html.count('class="leasequeue-bar-succeeded"') == 2
     assert html.count('class="leasequeue-bar-failed" d="M') == 2
-    assert "Data up to" in html
+    assert "Counted once a minute, up to" in html
+
+
+def test_tile_and_chart_say_which_failures_they_count(admin_client):
+    retried, deleted, *_ = JobFactory.create_batch(
+        5, failed=True, finished_at=DatabaseNow(-600)
+    )
+    record_minute_counts(Job.objects.all(), Tally.objects.all())
+    Job.objects.filter(pk=retried.pk).retry()
+    Job.objects.filter(pk=deleted.pk).delete()
+    JobFactory(failed=True)  # No worker has counted this minute yet.
+    html = page(admin_client, DASHBOARD)
+    assert summary_tiles(html)["Still failed, last hour"] == "4"
+    table, _, charts = strip_tags(html).partition("Throughput")
+    assert "Failed in the last hour, and not retried or deleted since" in table
+    note, found, _ = charts.partition("0 succeeded, 5 failed")
+    assert found and "include failed jobs that were later retried or deleted" in note
 
 
 def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
