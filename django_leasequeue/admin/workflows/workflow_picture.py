@@ -201,7 +201,7 @@ class _BoxDescriber:
         [(status, [pk])] = box.ids_by_status.items()
         url = "" if status == REMOVED_STATUS else get_change_url(self.site, "job", pk)
         yield _Line(self._name_tasks(box), url, "name")
-        yield _Line(f"{pk} · {get_status_label(status)}", url, _get_kind(box))
+        yield _Line(f"#{pk} · {get_status_label(status)}", url, _get_kind(box))
         if box.exception_class:
             yield _Line(box.exception_class, url, "failed")
         if box.is_current:
@@ -219,8 +219,9 @@ class _BoxDescriber:
             text = format_status_count(status, len(ids))
             yield _Line(text, get_url(status=status), style)
             if status == Status.FAILED and box.exception_class:
-                text = f"{box.exception_class} ({ids[0]})"
-                yield _Line(text, get_change_url(self.site, "job", ids[0]), style)
+                url = get_change_url(self.site, "job", ids[0])
+                yield _Line(box.exception_class, url, style)
+                yield _Line(_("in job #%s") % ids[0], url, style)
 
     def _name_tasks(self, box: Box) -> str:
         """Name a box's task, without its module unless another task has the same name."""

@@ -225,11 +225,11 @@ def test_worker_table_shows_running_jobs(admin_client):
     JobFactory.create_batch(5, leased=True, worker="a")
     lost = JobFactory(expired=True, worker="z")
     gone, silent, live = section_rows(page(admin_client, DASHBOARD), "workers")
-    assert gone.startswith(f"z no longer listed - - - {lost.pk} tests.tasks.add for ")
+    assert gone.startswith(f"z no longer listed - - - #{lost.pk} tests.tasks.add for ")
     assert gone.endswith("lease expired")
     assert silent == "b dead or unreachable 3 minutes ago - * -"
     assert re.match(
-        rf"a live \d+ seconds ago unknown mail {job.pk} tests.tasks.add for 2 minutes",
+        rf"a live \d+ seconds ago unknown mail #{job.pk} tests.tasks.add for 2 minutes",
         live,
     )
     assert live.endswith("and 1 more")
@@ -248,8 +248,8 @@ def test_failure_table(admin_client):
     JobFactory(task="old", failed=True, finished_at=DatabaseNow(-4000))
     html = page(admin_client, DASHBOARD)
     assert section_rows(html, "failures") == [
-        f"tests.tasks.add mail 3 {last.pk} ValueError 0 seconds ago",
-        f"tests.tasks.add post 1 {other.pk} 3 minutes ago",
+        f"tests.tasks.add mail 3 #{last.pk} ValueError 0 seconds ago",
+        f"tests.tasks.add post 1 #{other.pk} 3 minutes ago",
     ]
     assert "as asked" not in html
     assert summary_tiles(html)["Still failed, last hour"] == "4"
@@ -299,7 +299,7 @@ def test_ids_have_no_thousand_separator(admin_client, settings):
     JobFactory(pk=1_234_568, failed=True)
     make_schedule(last_job=1_234_569)
     html = page(admin_client, DASHBOARD)
-    assert all(f">{pk}<" in html for pk in (1_234_567, 1_234_568, 1_234_569))
+    assert all(f">#{pk}<" in html for pk in (1_234_567, 1_234_568, 1_234_569))
 
 
 def test_charts(admin_client):

@@ -43,7 +43,7 @@ def has_button(client, job):
 
 def listed_ids(html):
     table = html[html.index("leasequeue-resume") :].partition("</table>")[0]
-    return set(map(int, re.findall(r'/change/">(\d+)</a>', table)))
+    return set(map(int, re.findall(r'/change/">#(\d+)</a>', table)))
 
 
 def confirm(client, url, html, **button):

@@ -49,7 +49,7 @@ def test_job_page_shows_the_picture_only_for_a_job_in_a_workflow(client, user):
     assert PICTURE not in client.get(job_url(alone)).text
     assert job_url(follower) in client.get(job_url(failed)).text
     text = client.get(job_url(follower)).text
-    assert f'<a href="{job_url(failed)}">' in text and f"{failed.pk} · Failed" in text
+    assert f'<a href="{job_url(failed)}">' in text and f"#{failed.pk} · Failed" in text
     assert "ValueError" in text and "as asked" not in text
     [current] = re.findall(r'aria-current="true"><a href="([^"]*)"', text)
     assert current == job_url(follower)
@@ -69,7 +69,8 @@ def test_counts_of_a_folded_box_link_to_exactly_its_jobs(client, user, monkeypat
     pending = JobFactory.create_batch(3)
     follow(first, *failed, *pending)
     page = get_page(client, job=first.pk)
-    assert f"ValueError ({failed[0].pk})" in page.text
+    error = f"ValueError</span><span[^>]*>in job #{failed[0].pk}"
+    assert follow_link(client, page, error).context["original"] == failed[0]
     listed = follow_link(client, page, "Failed: 3")
     assert get_listed_ids(listed) == [job.pk for job in failed]
     assert listed.context["jobs"][2]["exception_class"] == "ValueError"
