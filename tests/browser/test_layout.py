@@ -219,6 +219,23 @@ def test_coloured_text_has_sufficient_contrast(visitor, admin_client):
         assert f"leasequeue-{word}" in seen
 
 
+def test_only_the_delete_button_is_red(visitor):
+    visitor.open(f"{JOBS}{JobFactory(failed=True).pk}/change/")
+    for theme in ("light", "dark"):
+        visitor.set_viewport(theme=theme)
+        red_labels = []
+        for link in visitor.all(".object-tools a"):
+            text, background = (
+                parse_colour(link.value_of_css_property(name))[:3]
+                for name in ("color", "background-color")
+            )
+            red, green, blue = background
+            if red > green + blue:
+                red_labels.append(link.text)
+                assert contrast(text, background) >= 4.5
+        assert red_labels == ["DELETE"], theme
+
+
 def parse_colour(colour):
     """Parse a computed CSS colour into (red, green, blue, opacity), each from 0 to 1."""
     numbers = [

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.contrib.admin.models import LogEntry
+from django.contrib.admin.models import DELETION, LogEntry
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest
 from django.db import DatabaseError, connections, router
@@ -235,6 +235,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             {
                 "label": job_action.label,
                 "url": self._url(f"job_{job_action.name}", job.pk),
+                "deletes": job_action.log_entry_action_flag == DELETION,
             }
             for job_action in self.verbs
             if job.status in job_action.action.allowed_statuses
