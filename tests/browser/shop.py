@@ -18,6 +18,7 @@ from django_leasequeue.models import (
     Worker,
 )
 from django_leasequeue.monitoring.runs import run_counts
+from django_leasequeue.monitoring.trends import record_minute_counts
 from django_leasequeue.states import Status
 
 MAIL_TASK, STOCK_TASK, REPORT_TASK, STOCKTAKE_TASK, MONTHLY_REPORT_TASK = (
@@ -47,11 +48,13 @@ KeyError: 'SKU-2291'
 
 
 def create_rows():
-    """Create a few hours of jobs, plus workers, a paused queue and schedules; return the jobs."""
+    """Create the latest jobs, plus workers, a paused queue and schedules; return the jobs."""
     rng = random.Random(7)
     jobs = [
-        _build_succeeded_job(rng, seconds_ago, 7000 + n)
-        for n, seconds_ago in enumerate(range(9000, 300, -70))
+        _build_succeeded_job(rng, seconds_ago, 6990 + n)
+        for n, seconds_ago in enumerate(
+            sorted(rng.sample(range(45, 3700), 230), reverse=True)
+        )
     ]
     jobs += [
         _build_failed_job(rng, seconds_ago, 210 + n)
@@ -168,21 +171,22 @@ def _connect_workflow():
 
 
 def _create_statistics(rng):
-    """Create one day of statistics, with both busy and quiet hours."""
-    minute = datetime.now(UTC).replace(second=0, microsecond=0)
-    tallies = [
-        Tally(
-            minute=minute - timedelta(minutes=minutes_ago),
-            succeeded=int(
-                (4 + 3 * math.sin(minutes_ago / 230)) * rng.uniform(0.4, 1.6)
-            ),
-            failed=int(rng.random() < 0.02),
-            dispatched=round(
-                4 + 3 * math.sin(minutes_ago / 230) + math.sin(minutes_ago / 3)
-            ),
+    """Count the last hour's jobs as a worker does, and invent the busy and quiet hours before."""
+    record_minute_counts(Job.objects.all(), Tally.objects.all())
+    first = Tally.objects.earliest("minute").minute
+    tallies = []
+    for minutes_before in range(1, 23 * 60):
+        load = 4 + 3 * math.sin(minutes_before / 230)
+        succeeded = round(load * rng.uniform(0.4, 1.6))
+        failed = int(rng.random() < 0.02)
+        tallies.append(
+            Tally(
+                minute=first - timedelta(minutes=minutes_before),
+                succeeded=succeeded,
+                failed=failed,
+                dispatched=succeeded + failed,
+            )
         )
-        for minutes_ago in range(2, 1440)
-    ]
     Tally.objects.bulk_create(tallies)
 
 

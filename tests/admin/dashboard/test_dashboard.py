@@ -27,6 +27,7 @@ from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, page_queries
+from tests.browser import shop
 from tests.support.factories import JobFactory, make_worker
 
 DASHBOARD = f"{JOBS}dashboard/"
@@ -332,6 +333,13 @@ def test_tile_and_chart_say_which_failures_they_count(admin_client):
     assert "Failed in the last hour, and not retried or deleted since" in table
     note, found, _ = charts.partition("0 succeeded, 5 failed")
     assert found and "include failed jobs that were later retried or deleted" in note
+
+
+def test_data_of_the_screenshots_is_consistent():
+    shop.create_rows()
+    overview = monitoring.overview("default", dashboard.FAILURE_WINDOW_SECONDS)
+    failed = sum(bar.failed for bar in overview.history.hour)
+    assert failed == overview.figures.failed == 3
 
 
 def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
