@@ -180,7 +180,7 @@ def parse(arguments):
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    names = {"type": comma_separated, "default": []}
+    names = {"type": comma_separated, "action": "extend", "default": []}
     add("--db", **names, help=f"comma-separated, of {', '.join(DATABASES)}")
     add(
         "--python",
