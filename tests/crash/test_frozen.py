@@ -14,8 +14,6 @@ from tests.support.processes import freeze, thaw
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
 
-pytestmark = pytest.mark.server
-
 # A lease is renewed after a third of its duration, here every two seconds.
 SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 6, "SAFETY_BUFFER": 1}
 
@@ -26,6 +24,7 @@ def register_tasks():
         yield
 
 
+@pytest.mark.server
 @pytest.mark.core
 def test_resumed_worker_discards_stale_outcome_and_takes_new_jobs(
     worker_process, announcement
@@ -58,6 +57,7 @@ def test_resumed_worker_discards_stale_outcome_and_takes_new_jobs(
     assert frozen_worker.wait() == 0
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 @pytest.mark.slow
 def test_resumed_worker_detects_lost_lease_at_next_renewal(
@@ -107,6 +107,7 @@ def test_briefly_stopped_child_keeps_its_job(worker_process, announcement):
     assert process.wait() == 0
 
 
+@pytest.mark.server
 def test_leases_of_stopped_child_are_not_renewed(worker_process, announcement):
     """Another worker runs the job when its lease expires, although the supervisor is healthy."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
@@ -134,6 +135,7 @@ def test_leases_of_stopped_child_are_not_renewed(worker_process, announcement):
     assert process.wait() == 0
 
 
+@pytest.mark.server
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["3600", "back and forth"])
 def test_wrong_worker_clock_does_not_affect_leases(worker_process, announcement, step):

@@ -24,8 +24,6 @@ from tests.support.processes import ROOT, is_alive
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, with_worker_tasks
 
-pytestmark = pytest.mark.server
-
 WINDOWS = {"DJANGO_SETTINGS_MODULE": "tests.support.settings.windows"}
 IN_PROCESS_NOTICE = "so jobs run in this process. Pass --in-process"
 VERSION_TASK = "from django_leasequeue import task\n@task\ndef version(): return {}\n"
@@ -42,6 +40,7 @@ def wait_for_success(process, job):
     assert process.is_running, process.output
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "arguments", [[], pytest.param(["--in-process"], marks=pytest.mark.slow)]
 )

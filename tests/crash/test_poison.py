@@ -19,8 +19,6 @@ from tests.support.workers import (
     with_worker_tasks,
 )
 
-pytestmark = pytest.mark.server
-
 
 @pytest.fixture(autouse=True)
 def register_tasks():
@@ -28,6 +26,7 @@ def register_tasks():
         yield
 
 
+@pytest.mark.server
 @pytest.mark.core
 def test_only_the_job_that_kills_its_process_fails(worker, announcement):
     """Three long jobs share the poison job's process. Jobs dispatched later are unaffected."""
@@ -69,6 +68,7 @@ def tolerant_worker(worker_process):
     return lambda *arguments: worker_process(*arguments, settings=settings)
 
 
+@pytest.mark.server
 def test_jobs_of_lost_worker_run_side_by_side(tolerant_worker, announcement):
     for number in range(4):
         tasks.announce_then_wait.dispatch(announcement.path, number)
@@ -111,6 +111,7 @@ def test_poison_job_is_isolated_after_second_crash_and_fails(
     assert process.wait() == 0
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_prefetched_jobs_are_not_blamed_for_poison_job(worker_process, announcement):
     """Many quick jobs are claimed and wait behind a poison job, while three long jobs run."""
@@ -157,6 +158,7 @@ def test_prefetched_jobs_are_not_blamed_for_poison_job(worker_process, announcem
     assert process.wait() == 0
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_four_lost_nodes_do_not_fail_a_healthy_long_job(worker, announcement):
     jobs = [

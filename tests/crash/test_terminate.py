@@ -115,7 +115,6 @@ def test_process_stays_for_a_neighbour_and_its_callback(
     wait_for_status(follower, Status.CANCELLED)
 
 
-@pytest.mark.server
 def test_slow_neighbour_runs_again_without_losing_an_attempt(
     worker, announcement, neighbour
 ):

@@ -21,8 +21,6 @@ from tests.support.tasks.timeout_tasks import SETTINGS
 from tests.support.time_limits import SlowStatement
 from tests.support.workers import gate, options, status_counts
 
-pytestmark = pytest.mark.server
-
 # Tasks that can't be stopped by raising an exception in them.
 UNINTERRUPTIBLE_TASKS = [
     timeout_tasks.sleep_in_c,
@@ -96,6 +94,7 @@ def wait_until_succeeded(job):
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
 
 
+@pytest.mark.server
 def test_an_interrupted_child_is_replaced_while_its_other_job_finishes(
     worker, announcement, tmp_path
 ):
@@ -198,6 +197,7 @@ def test_killed_coroutine_leaves_its_stack_and_log(worker_process, announcement)
     assert error["log"][0]["message"] == "Ignoring the cancellation."
 
 
+@pytest.mark.server
 def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
     """The task itself declares no timeout, and blocks in C code."""
     limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT_SECONDS)
@@ -207,6 +207,7 @@ def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
     assert "its process was killed after" in values["errors"][0]["message"]
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_killed_attempt_is_retried_while_attempts_remain(supervise, announcement):
     job = timeout_tasks.sleep_twice.dispatch(announcement.path).job
@@ -271,6 +272,7 @@ def test_run_with_postponed_kill_counts_as_timed_out_at_shutdown(
     assert (row(long)["status"], row(long)["attempts"]) == (Status.PENDING, 0)
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_a_killed_child_leaves_no_statement_running(worker, announcement):
     """The task holds the GIL, so the child can't cancel the statement itself."""
@@ -286,6 +288,7 @@ def test_a_killed_child_leaves_no_statement_running(worker, announcement):
         eventually(lambda: not slow.is_running())
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_other_jobs_of_killed_child_run_again_without_using_an_attempt(
     worker, announcement
@@ -347,6 +350,7 @@ def test_drain_exits_with_error_if_a_job_was_killed(worker, announcement):
     assert "Drained: 1 succeeded, 1 failed." in process.output
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_child_runs_callbacks_of_a_job_whose_process_was_killed(
     supervise, announcement

@@ -12,10 +12,7 @@ from tests.celery.shop.worker_tasks import announce, wait, wait_with_acks_late
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.workers import expire_leases
 
-pytestmark = [
-    pytest.mark.server,
-    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
-]
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @pytest.fixture
@@ -46,6 +43,7 @@ def crash_during(celery_worker, announcement):
     return crash_during
 
 
+@pytest.mark.server
 def test_chord_with_acks_late_finishes_once(crash_during, announcement):
     result = crash_during(wait_with_acks_late)
 
@@ -55,6 +53,7 @@ def test_chord_with_acks_late_finishes_once(crash_during, announcement):
     assert announcement.is_silent()
 
 
+@pytest.mark.server
 @pytest.mark.slow
 def test_chord_without_acks_late_fails_and_calls_its_errback(
     crash_during, announcement

@@ -17,8 +17,6 @@ from tests.models import Effect
 from tests.support.long_work import Service, create_rows, finish, job_of
 from tests.support.neutral_guesses import neutral_guesses
 
-pytestmark = pytest.mark.server
-
 NAMES = list("abcde")
 FAULTS = pytest.mark.parametrize(
     "fault",
@@ -169,6 +167,7 @@ def test_innermost_argument_decides(outer, inner, repeated):
     assert lists[0] == repeated
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("chunk_size", [None, 2])
 def test_continuing_repeats_failed_atomic_steps_of_unmatched_rows(chunk_size):
     service = Service(a=[OSError()], c=[OSError(), OSError()])
@@ -257,6 +256,7 @@ def test_failure_during_a_replay_keeps_an_error_that_has_a_fallback(in_parallel)
     assert service.calls == ["a", "I"]
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("fallback", ["at once", "after a step", "after a sleep"])
 def test_error_stays_settled_if_later_runs_skip_its_fallback(fallback):
     service = Service(a=[KeyError()], b=[OSError(), OSError()])
@@ -318,6 +318,7 @@ def test_step_that_snoozes_retries_no_other_item():
     assert "".join(service.calls) == "abbcdea"
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_failed_step_reopens_the_items_only_if_it_is_inside_the_loop(is_inside):
     service = Service(a=[OSError()], R=[KeyError()])
@@ -333,6 +334,7 @@ def test_failed_step_reopens_the_items_only_if_it_is_inside_the_loop(is_inside):
     assert "".join(service.calls) == ("abRaR" if is_inside else "abRR")
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("limit", [1, 2])
 @pytest.mark.parametrize("sleeps", [False, True])
 def test_loop_that_gave_up_continues_in_the_retry(limit, sleeps):
@@ -386,6 +388,7 @@ def test_inner_loop_that_gave_up_continues(outer):
     assert "".join(service.calls) == "adeabc"
 
 
+@pytest.mark.server
 @pytest.mark.django_db(transaction=True)
 def test_items_can_run_their_steps_in_a_thread_that_is_older_than_the_loop():
     service = Service(a=[OSError()])
@@ -487,6 +490,7 @@ def test_invalid_argument_is_rejected_by_the_call(method, value):
         finish(task)
 
 
+@pytest.mark.server
 def test_loop_is_refused_in_a_transaction():
     service = Service()
 

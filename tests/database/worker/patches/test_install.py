@@ -22,7 +22,7 @@ from tests.support.helpers import eventually, together
 from tests.support.task_runs import run
 from tests.support.tasks import program_tasks
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 NO_MARKS_WARNING = "doesn't let the worker mark the programs"
 
@@ -89,6 +89,7 @@ def test_fork_does_not_hang_a_popen_with_preexec_fn(worker_process, task):
     assert worker.wait() == 0
 
 
+@pytest.mark.server
 @pytest.mark.linux
 @pytest.mark.core
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="The policy isn't patched")
@@ -130,6 +131,7 @@ def test_worker_says_if_it_cannot_mark_programs(worker_process, module, is_on, c
     assert job.status == "succeeded"
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("max_age", [0, None])
 def test_test_helper_leaves_the_connection_as_it_was(max_age, monkeypatch):
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", max_age)
