@@ -193,7 +193,7 @@ _PLAIN_NUMPY_KINDS = frozenset("biufUTO")
 def _simplify_result(result: Any, max_bytes: int) -> Any:
     """Return a copy with plain values in place of NumPy's values and Pydantic's models.
 
-    A value that can't be converted is left for dump() to reject.
+    Any other value is left for dump() to check.
     """
     size = 0
 
@@ -232,12 +232,18 @@ def _simplify_result(result: Any, max_bytes: int) -> Any:
 
 
 def _convert_library_value(value: Any, library_class: str | None) -> Any:
-    # A model's errors and warnings are dropped, because they may quote a secret field.
-    with suppress(Exception):
+    try:
         if library_class == _PYDANTIC_MODEL:
             return value.model_dump(mode="json", warnings=False)
         if library_class and value.dtype.kind in _PLAIN_NUMPY_KINDS:
             return value.tolist()
+    except Exception as error:
+        # The texts of a model's errors and warnings may quote a secret field.
+        raise TypeError(
+            f"result has a value of type {type(value).__name__} whose conversion raised "
+            f"{type(error).__name__}. To see the error, {get_conversion_hint(type(value))} "
+            "in the task."
+        ) from None
     return value
 
 

@@ -149,7 +149,8 @@ def test_errors_and_warnings_of_a_model_do_not_quote_its_fields(recwarn):
 
     assert try_dump_result(Broken(title="hunter22"), 1_000) == (
         None,
-        f'result is of type {Broken.__qualname__}: use value.model_dump(mode="json").',
+        "result has a value of type Broken whose conversion raised PydanticSerializationError. "
+        'To see the error, use value.model_dump(mode="json") in the task.',
     )
     text, _ = try_dump_result(Summary.model_construct(scores="hunter22"), 1_000)
     assert load(text)["scores"] == "hunter22"
