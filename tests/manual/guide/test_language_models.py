@@ -123,22 +123,29 @@ def test_retry_that_skips_the_call_is_charged_too(tasks, server):
     assert len(server.requests) == 1
 
 
-@pytest.mark.parametrize(
-    "error, attempts",
-    [
-        ((429, "rate_limit_exceeded"), 1),
-        ((429, "insufficient_quota"), 2),
-        ((500, None), 2),
-    ],
-)
-def test_each_request_is_a_start_and_a_429_uses_no_attempt(
-    tasks, server, error, attempts
-):
+@pytest.mark.parametrize("error", [(429, "rate_limit_exceeded"), (500, None)])
+def test_each_request_is_a_start(tasks, server, error):
     server.replies = [error, Reply("Yes.").end()]
     job, _ = tasks.answer.dispatch(QUESTION, EMAIL)
     assert len(run_in_one_loop(tasks, through=600)) == len(server.requests) == 2
+    assert job.wait(0) == "Yes."
+
+
+@pytest.mark.parametrize(
+    ("error", "requests"),
+    [
+        ((429, "rate_limit_exceeded"), 5),
+        ((429, "insufficient_quota"), 1),
+        ((400, "context_length_exceeded"), 1),
+    ],
+)
+def test_lasting_error_fails_the_job(tasks, server, error, requests):
+    server.replies = [error] * 6
+    job, _ = tasks.answer.dispatch(QUESTION, EMAIL)
+    run_in_one_loop(tasks, through=600)
     job.refresh_from_db()
-    assert (job.result, job.attempts) == ("Yes.", attempts)
+    assert (job.status, len(server.requests)) == ("failed", requests)
+    assert f"Error code: {error[0]}" in job.errors[-1]["traceback"]
 
 
 def test_client_repeats_requests_by_default(tasks, server):
