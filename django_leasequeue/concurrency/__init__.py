@@ -126,7 +126,7 @@ _ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
 _KeyedOption = TypeVar("_KeyedOption", Concurrency, Rate, "Share")
 
 
-def limit_option_to_json(option: Concurrency | Rate | Share) -> dict[str, Any]:
+def limit_option_to_json(option: Concurrency | Rate) -> dict[str, Any]:
     """Convert an option to a dict, without the default cost, which 0.4.0 would reject."""
     return dict(item for item in asdict(option).items() if item != ("cost", 1))
 
