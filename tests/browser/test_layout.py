@@ -12,6 +12,7 @@ from tests.browser import shop
 from tests.browser.chrome import DESKTOP, PHONE
 from tests.browser.pages import get_linked_paths
 from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import temporary_task
 from tests.support.scheduling import create_schedule
 
 # For each of the package's elements that contains text, this script returns the class
@@ -136,7 +137,8 @@ def test_long_values_neither_squeeze_columns_nor_widen_the_page(visitor, path):
     Schedule.objects.update(
         kind="cron", expression=f"{minutes} * * * *", problem=paragraph
     )
-    visitor.open(f"{JOBS}{path}")
+    with temporary_task(lambda: None, name="shop.tasks.add_commonwealth"):
+        visitor.open(f"{JOBS}{path}")
     for size in (DESKTOP, PHONE):
         visitor.set_viewport(size)
         assert visitor.run(GET_BROKEN_WORDS_SCRIPT) == [], size
