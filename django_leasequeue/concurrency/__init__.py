@@ -293,7 +293,7 @@ class Limit(NamedTuple):
 
     @property
     def threshold(self) -> int:
-        """The lowest usage of the limit that leaves no room for the job."""
+        """The job may start only while the usage of the limit is below this number."""
         return self.limit - self.cost + 1
 
     @property
@@ -327,16 +327,16 @@ def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
     If two limits have the same key and period, they are merged into one with the lower
     limit and the higher cost.
     """
-    smallest: dict[tuple[str, float | None], Limit] = {}
+    merged: dict[tuple[str, float | None], Limit] = {}
     for limit in sorted(limits, key=lambda limit: limit.per is not None):
-        if other := smallest.get((limit.key, limit.per)):
+        if other := merged.get((limit.key, limit.per)):
             lower = min(limit.limit, other.limit)
             # A cost above the limit would make the entry invalid.
             cost = min(max(limit.cost, other.cost), lower)
             limit = limit._replace(limit=lower, cost=cost)
-        smallest[limit.key, limit.per] = limit
-    first = next((limit for limit in smallest.values() if limit.per is None), None)
-    stored = [limit.to_json() for limit in smallest.values()]
+        merged[limit.key, limit.per] = limit
+    first = next((limit for limit in merged.values() if limit.per is None), None)
+    stored = [limit.to_json() for limit in merged.values()]
     return {
         "concurrency_key": first and first.key,
         "concurrency_limit": first and first.limit,

@@ -18,9 +18,9 @@ recent start times.
   checking a line twice is harmless.
 - If later jobs have taken another of its limits meanwhile, the job keeps its turn for a
   while. Otherwise it could move between two busy lines forever.
-- Each queue has its own order in a line, so cheap jobs of one queue would use up a rate
-  before it ever had room for a job with a cost in another. So the queues take turns to
-  reserve the cost of their first job, and the other queues leave that much room.
+- A line orders jobs only within each queue, so the cheap jobs of one queue could starve
+  an expensive job of another. To prevent that, the queues take turns to reserve the cost
+  of their first job, and the other queues leave that much of the limit unused.
 
 Entries are only changed while their line is locked. So cancelling, changing or deleting
 a job leaves its entries in place. They are deleted when they reach the front of the
@@ -160,7 +160,10 @@ class _WaitingLineState:
     def get_thresholds(
         self, entries: list[_WaitingJobEntry], queue: str, now: int
     ) -> list[int]:
-        """Return each sorted entry's Limit.threshold, less the room that other jobs need."""
+        """Return, for each of a queue's sorted entries, the usage below which its job may start.
+
+        The costs of the entries ahead and another queue's reservation count as used.
+        """
         thresholds, total_cost, reservation = [], 0, self.reservation
         if reservation and reservation.queue != queue and reservation.since <= now:
             total_cost = reservation.cost
@@ -413,7 +416,7 @@ class LockedWaitingLines:
                 awaits=_KEEPS_TURN if keeps_turn else awaited.pk,
             )
             if keeps_turn or limit.cost > 1:
-                # The other jobs of this claim mustn't overtake the job either.
+                # Cache the entry, so that later jobs of this claim can't overtake the job.
                 self._get_first_entries(line, job.queue)[job.id] = _WaitingJobEntry(
                     rank, due, job.id, limit.limit, limit.cost, entry.awaits, pk=0
                 )
@@ -486,7 +489,7 @@ class LockedWaitingLines:
             is_woken = blocked != Blocked.AWAITS_TURN_IN_LINE
             if is_woken and self._is_turn_over(entry.due, woken):
                 continue  # The queue may be paused, or have no worker.
-            # One period empties the window. A job that stays blocked for a second period
+            # One period empties the window. A job that is still blocked after two periods
             # is held back by something else, so its reservation ends.
             if (
                 current
@@ -512,11 +515,11 @@ class LockedWaitingLines:
         `front` has the first entries of that queue in the limit's waiting line. Return
         when to check the line again, and whether any job was unblocked.
         """
-        highest = max(entry.limit - entry.cost + 1 for entry in front)
+        max_threshold = max(entry.limit - entry.cost + 1 for entry in front)
         if (
             line.rate_window is None
             and line.used_at == self._now_micros
-            and self._count_used_slots(line.key) >= highest
+            and self._count_used_slots(line.key) >= max_threshold
         ):
             # This transaction has started, woken or first queued a job of the key, which
             # has room for none of these jobs. So outdated entries delay none of them, and
@@ -561,10 +564,10 @@ class LockedWaitingLines:
             # job in the line. If only part of the line was read, assume the highest
             # possible limit.
             if len(front) >= MAX_WOKEN_JOBS:
-                highest = MAX_INTEGER
+                max_threshold = MAX_INTEGER
             times.append(
                 max(
-                    self._get_next_start_time(line, highest),
+                    self._get_next_start_time(line, max_threshold),
                     self._get_next_poll_time(line),
                 )
             )

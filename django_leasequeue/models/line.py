@@ -28,7 +28,7 @@ class WaitingLine(models.Model):
     # A job can have several limits. These are the limits that every job waiting here
     # has, each given as the id of its WaitingLine.
     shared = JSONTextField(default=list)
-    # The waiting job for whose cost the jobs of other queues leave room, if any.
+    # The cost that is reserved for one waiting job, if any. See waiting_lines._Reservation.
     reservation = JSONTextField(null=True)
     # When a worker should next try to unblock the jobs in this line. NULL if and only
     # if the line is empty.
@@ -66,7 +66,7 @@ class WaitingJob(models.Model):
     queue = ExactCharField(max_length=MAX_QUEUE_NAME_LENGTH)
     rank = models.SmallIntegerField()
     due = models.BigIntegerField()
-    # The limit that this job was dispatched with: the number of starts per period for a
+    # The limit that this job was dispatched with: the total cost per period for a
     # rate limit, or the number of simultaneous jobs for a concurrency key.
     limit = models.PositiveIntegerField()
     # How much of the limit the job uses. Workers of 0.4.0 leave it NULL, which means 1.
