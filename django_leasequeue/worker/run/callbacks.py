@@ -5,7 +5,7 @@ and then the task's `on_success`, `on_failure` or `on_retry` is called.
 
 job_settled and the callback are triggered at most once, in the process that stored the
 outcome. They run in separate threads, so that a slow callback doesn't delay other jobs.
-Only the coroutines among the hooks of an async job run in that job's event loop.
+With `hooks_share_loop`, the coroutines among an async job's hooks run in its event loop.
 Exceptions from receivers and callbacks are logged and don't affect the job.
 """
 
@@ -236,7 +236,9 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
         ended = self._load_killed_run(run) if isinstance(run, KilledRun) else run
         if ended is not None and ended.stored_outcome is not None:
             # An async task may share a client with its hooks, which works in one loop only.
-            set_async_to_sync_loop(self._get_event_loop() if ended.is_async else None)
+            task = ended.task
+            shares_loop = task is not None and task.is_async and task.hooks_share_loop
+            set_async_to_sync_loop(self._get_event_loop() if shares_loop else None)
             with (
                 ended.tracing_span.use_as_current()
                 if ended.tracing_span

@@ -165,7 +165,7 @@ async def announce_success(run):
     _announce(run.args[0], run.job_id)
 
 
-@task(takes_context=True, on_success=announce_success)
+@task(takes_context=True, on_success=announce_success, hooks_share_loop=True)
 async def converse(context, path, stalled_item):
     """Work through ITEMS, and stall in the step of one until the gate opens."""
 
