@@ -155,10 +155,17 @@ def assert_was_terminated(job):
 
 @needs_server
 @pytest.mark.server
-@pytest.mark.parametrize(("timeout", "alias"), [(3600, "default"), (None, "other")])
-def test_query_does_not_outlive_its_process(worker, timeout, alias):
+@pytest.mark.parametrize(
+    ("name", "timeout", "alias"),
+    [
+        ("update", 3600, "default"),
+        ("update", None, "other"),
+        ("aupdate_once", None, "default"),
+    ],
+)
+def test_query_does_not_outlive_its_process(worker, name, timeout, alias):
     with SlowStatement(alias) as slow:
-        task = runaway_tasks.update.using(timeout=timeout)
+        task = getattr(runaway_tasks, name).using(timeout=timeout)
         job = task.dispatch(slow.row.pk, alias).job
         worker()
         slow.wait_until_running()

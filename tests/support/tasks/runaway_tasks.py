@@ -115,6 +115,11 @@ def wait_for_lock(path):
 
 
 @task
+async def aupdate_once(pk, alias):
+    await Effect.objects.using(alias).filter(pk=pk).aupdate(name="changed")
+
+
+@task(on_terminate="cancel_coroutine")
 async def update_async(pk):
     try:
         await Effect.objects.filter(pk=pk).aupdate(name="changed")

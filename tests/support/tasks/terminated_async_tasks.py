@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import subprocess
 import threading
@@ -14,6 +15,7 @@ from django_leasequeue import task
 from tests.models import Effect
 from tests.support.tasks import runaway_tasks
 from tests.support.tasks.runaway_tasks import _announce
+from tests.tasks import announce_then_wait
 
 SETTINGS = {"TASK_MODULES": [__name__, *runaway_tasks.SETTINGS["TASK_MODULES"]]}
 ITEMS = range(4)
@@ -28,13 +30,13 @@ async def open_gate():
     _gate.set()
 
 
-@task
+@task(on_terminate="cancel_coroutine")
 async def wait(path):
     _announce(path, os.getpid())
     await _gate.wait()
 
 
-@task(takes_context=True, max_attempts=3)
+@task(takes_context=True, max_attempts=3, on_terminate="cancel_coroutine")
 async def call(context, name, path):
     await globals()[name](context, path)
 
@@ -157,6 +159,31 @@ async def leave_program(context, path):
     await _gate.wait()
 
 
+# Tasks with the default `on_terminate`.
+
+
+@functools.cache
+def start_loading(path):
+    return asyncio.create_task(asyncio.to_thread(announce_then_wait, path))
+
+
+@task
+async def await_shared_task(path):
+    _announce(path, os.getpid())
+    await start_loading(path)
+
+
+@task
+async def query_forever(path):
+    _announce(path, os.getpid())
+    try:
+        while True:
+            await Effect.objects.acount()
+            await asyncio.sleep(0.01)
+    finally:
+        _announce(path, "ended")
+
+
 # A crowd of jobs.
 
 
@@ -165,7 +192,12 @@ async def announce_success(run):
     _announce(run.args[0], run.job_id)
 
 
-@task(takes_context=True, on_success=announce_success, hooks_share_loop=True)
+@task(
+    takes_context=True,
+    on_success=announce_success,
+    hooks_share_loop=True,
+    on_terminate="cancel_coroutine",
+)
 async def converse(context, path, stalled_item):
     """Work through ITEMS, and stall in the step of one until the gate opens."""
 

@@ -9,6 +9,7 @@ import pytest
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Released
 from django_leasequeue.signals import job_settled
+from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.interruption import termination
 from django_leasequeue.worker.interruption.termination import try_to_terminate
 from tests import tasks
@@ -33,11 +34,15 @@ def harness():
     harness.executor.close(DEADLINE, 0)
 
 
+def allow_cancellation(function):
+    return TaskOptions(name=TASK_NAME, func=function, on_terminate="cancel_coroutine")
+
+
 @contextlib.contextmanager
 def started_job(harness, function):
     tasks.add.dispatch(1, 2)
     Job.objects.update(task=TASK_NAME, args=[])
-    with registered_task(function, takes_context=True):
+    with registered_task(function, takes_context=True, on_terminate="cancel_coroutine"):
         yield harness.start_all()[0]
 
 
@@ -62,9 +67,19 @@ def terminated_run(harness, function):
         yield run
 
 
+def test_unknown_on_terminate_is_rejected():
+    with (
+        pytest.raises(ValueError, match="or 'cancel_coroutine', not 'cancel'"),
+        registered_task(lambda: None, on_terminate="cancel"),
+    ):
+        pass
+
+
 def test_plain_run_gets_no_grace_period():
     job = make_claimed_job()
-    assert not try_to_terminate(job, make_context(job))
+    context = make_context(job)
+    context.task = allow_cancellation(lambda: None)
+    assert not try_to_terminate(job, context)
 
 
 def test_finished_run_does_not_need_its_process_to_exit(harness, monkeypatch):
@@ -149,5 +164,6 @@ def test_cleanup_is_not_cancelled_again(first):
 
     with manual_limit() as limit:
         context = limit.context(job)
+        context.task = allow_cancellation(clean_up)
         assert arun(clean_up, job=job, context=context) == Released(why="terminated")
     assert cleaned
