@@ -43,6 +43,26 @@ def test_shared_asyncio_task_is_not_cancelled_by_default(worker, announcement):
     assert_ends_after_one_run(other, Status.SUCCEEDED)
 
 
+def test_jobs_that_share_a_rejected_query_run_again(worker, announcement):
+    job = tasks.await_shared_queries.dispatch(announcement.path).job
+    worker()
+    for _ in range(2):  # The job and its shared task have started.
+        announcement.wait()
+    others = [
+        tasks.await_shared_queries.dispatch(announcement.path, in_group).job
+        for in_group in (False, True)
+    ]
+    for _ in others:
+        announcement.wait()
+
+    terminate([job])
+    assert_ends_after_one_run(job, Status.CANCELLED)
+    for other in others:
+        assert row(other)["errors"] == []
+        wait_for_status(other, Status.SUCCEEDED)
+        assert get_release_reasons(other) == ["neighbour_terminated"]
+
+
 def test_job_whose_query_is_rejected_ends_with_its_process(worker, announcement):
     job = tasks.query_forever.dispatch(announcement.path).job
     other = tasks.await_shared_task.dispatch(announcement.path).job

@@ -6,6 +6,8 @@ The first matching rule applies:
   belongs to this worker.
 - Any exception or return value after a termination has cancelled the coroutine: the job
   is released, as if its process had been stopped. Its cancel request then takes effect.
+- RunTerminated of another job, which arrives through a shared asyncio.Task: the job is
+  released, like the other jobs of a process that is being replaced.
 - JobCancelled after cancellation was requested: the job is cancelled.
 - Any exception or return value after JobSuspended and before the timeout: the job is
   snoozed or released, as the sleep, wait, loop or sigterm.py has asked.
@@ -81,6 +83,7 @@ from django_leasequeue.worker.error_redaction import (
     note_result,
     redact_error,
 )
+from django_leasequeue.worker.interruption.termination import RunTerminated
 from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.reporting.log import log_job_message, logger, plural
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
@@ -98,6 +101,7 @@ _SUCCEEDED_WITH_NONE = Succeeded("null")
 # contains several, the one listed first wins.
 _CONTROL_FLOW_EXCEPTIONS = (
     JobRunAborted,
+    RunTerminated,
     JobCancelled,
     Cancel,
     Discard,
@@ -166,6 +170,8 @@ def get_outcome_for_exception(
             return Released(lost=True)
         case _ if context.was_terminated:
             return Released(why=events.TERMINATED)
+        case RunTerminated():
+            return Released(why=events.OTHER_JOB_TERMINATED)
         case JobCancelled() if context.cancel_requested:
             return Cancelled()
         case _ if context.suspension is not None and not context.limit.is_exceeded:

@@ -184,6 +184,25 @@ async def query_forever(path):
         _announce(path, "ended")
 
 
+@functools.cache
+def start_querying(path):
+    return asyncio.create_task(query_forever(path))
+
+
+@task(takes_context=True)
+async def await_shared_queries(context, path, in_group=False):
+    async def wait_in_first_run():
+        if not context.redelivered:
+            _announce(path, os.getpid())
+            await start_querying(path)
+
+    if in_group:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(context.astep("step", wait_in_first_run))
+    else:
+        await wait_in_first_run()
+
+
 # A crowd of jobs.
 
 
