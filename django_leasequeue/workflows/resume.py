@@ -136,6 +136,7 @@ def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResu
         is_stalled = not part.retried
     result.gone.update(plan.to_retry - workflow.jobs.keys() - result.retried)
     result.cannot_start.difference_update(result.retried)
+    result.left_cancelled.difference_update(result.retried)
     if plan.waiting and not db.reads_see_latest_commits(connections[rows.db]):
         # The caller's snapshot doesn't show followers that were cancelled since it began.
         db.on_commit(

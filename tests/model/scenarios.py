@@ -610,6 +610,11 @@ REGRESSION_SCENARIOS = {
         "supersedes-running-rerun-atomic"
     ],
     "newest_job_is_named_in_the_mark": SCENARIOS["supersedes-running-supersedes"],
+    "resumed_job_is_not_also_left_cancelled": Scenario(
+        [dispatch(1), *claim_and_settle(1, "Failed")],
+        call("resume_jobs", jobs=[1]),
+        call("cancel", jobs=[1]),
+    ),
     "rolled_back_transaction_sees_a_resume": Scenario(
         [call("pause", queue="default")],
         atomic(
