@@ -1,5 +1,6 @@
 """Tests for releasing jobs that the server claims after the connection was lost."""
 
+import math
 import os
 import socket
 
@@ -107,7 +108,8 @@ def test_token_is_kept_until_statement_timeout(
     claimer, leases, execute_lost_claim, monkeypatch
 ):
     """An idle worker polls again once the statement timeout has passed."""
-    now = [clock.now()]
+    # With a whole number, adding and subtracting the timeout causes no rounding error.
+    now = [math.ceil(clock.now())]
     monkeypatch.setattr("django_leasequeue.clock.now", lambda: now[0])
     claimer.claim(4)
     [token] = leases.tokens
