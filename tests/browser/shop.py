@@ -267,7 +267,7 @@ def _finished_run_fields(rng, seconds_ago, duration):
         "started_at": DatabaseNow(-timedelta(seconds=seconds_ago)),
         "last_attempted_at": DatabaseNow(-timedelta(seconds=seconds_ago)),
         "finished_at": DatabaseNow(-timedelta(seconds=seconds_ago - duration)),
-        "last_token": uuid.UUID(int=rng.getrandbits(128)),
+        "last_token": uuid.UUID(int=rng.getrandbits(128), version=4),
     }
 
 
@@ -334,7 +334,7 @@ def _build_running_job(rng, seconds_ago, number):
         "finished_at": None,
         "last_token": None,
         "status": Status.RUNNING,
-        "processing_token": uuid.UUID(int=rng.getrandbits(128)),
+        "processing_token": uuid.UUID(int=rng.getrandbits(128), version=4),
         "processing_until": DatabaseNow(timedelta(seconds=250)),
     }
     if task == REPORT_TASK:
