@@ -134,7 +134,7 @@ def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResu
             pk for pk in part.retried if retry_counts[pk] == MAX_RETRIES_PER_JOB
         }
         is_stalled = not part.retried
-    result.gone.update(plan.to_retry - workflow.jobs.keys() - result.retried)
+    mark_as_gone(result, plan.to_retry - workflow.jobs.keys())
     result.cannot_start.difference_update(result.retried)
     result.left_cancelled.difference_update(result.retried)
     if plan.waiting and not db.reads_see_latest_commits(connections[rows.db]):
@@ -145,6 +145,15 @@ def resume(workflow: Workflow, plan: ResumePlan, keep_steps: bool) -> ResumeResu
     if followers:
         groups.unblock_dependent_jobs_on_commit(rows, waiting=followers)
     return result
+
+
+def mark_as_gone(result: ResumeResult, ids: set[int]) -> None:
+    """Move these removed jobs to `result.gone`, except those that were retried."""
+    result.gone.update(ids - result.retried)
+    for others in (result.cannot_start, result.left_cancelled, result.busy):
+        others.difference_update(result.gone)
+    for pk in result.gone:
+        result.conflicts.pop(pk, None)
 
 
 class _UnchangedJobs(JobSelection):

@@ -230,7 +230,7 @@ class Replay:
                 real, [name], arguments.get("keep_steps", False)
             )
             if name not in self.model.jobs and name not in result.get("retried", ()):
-                result["gone"] = {name, *result.get("gone", ())}
+                result = _move_to_gone(result, name)
             return result
         if operation == "settle":
             return (yield from self.settle(real, **arguments))
@@ -542,3 +542,16 @@ def _supersede(newer, model, name):
         job.withdraw_rerun()
     else:
         model.cancel([name])
+
+
+def _move_to_gone(result, name):
+    """Return a resume's result in which this job is listed only as gone."""
+    moved = {"gone": {name, *result.get("gone", ())}}
+    for field, names in result.items():
+        if isinstance(names, dict):
+            others = {key: value for key, value in names.items() if key != name}
+        else:
+            others = names - {name}
+        if others:
+            moved.setdefault(field, others)
+    return moved

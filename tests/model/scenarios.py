@@ -615,6 +615,11 @@ REGRESSION_SCENARIOS = {
         call("resume_jobs", jobs=[1]),
         call("cancel", jobs=[1]),
     ),
+    "removed_job_is_not_also_left_cancelled": Scenario(
+        [dispatch(1), call("cancel", jobs=[1])],
+        call("job_resume", job=1),
+        call("remove", jobs=[1]),
+    ),
     "rolled_back_transaction_sees_a_resume": Scenario(
         [call("pause", queue="default")],
         atomic(

@@ -3,6 +3,7 @@
 import json
 import sys
 from io import StringIO
+from itertools import count
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -14,6 +15,7 @@ from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.workflows import dependencies
+from django_leasequeue.workflows.resume_plan import Workflow
 from tests.support.job_rows import temporary_task
 from tests.support.workflows import dispatch, finish, pks, select, spec, states
 
@@ -72,6 +74,42 @@ def test_async_resume(broken, on):
 def test_removed_job_is_gone(broken):
     select(broken[-1]).remove()
     assert broken[-1].resume() == (set(), set(), set(), {}, set(), pks(broken[-1]))
+
+
+@pytest.mark.parametrize("field", ["cannot_start", "left_cancelled", "conflicts"])
+def test_job_that_is_removed_before_its_refresh_is_only_gone(monkeypatch, field):
+    first, follower = dispatch(*chain(spec(dedup="a"), spec()))
+    finish("failed" if field == "conflicts" else "cancelled", first)
+    dispatch(spec(dedup="a"))
+    job = follower if field == "cannot_start" else first
+    assert job.pk in getattr(job.resume(), field)
+    refresh = job.refresh_from_db
+
+    def remove_and_refresh():
+        select(job).remove()
+        refresh()
+
+    monkeypatch.setattr(job, "refresh_from_db", remove_and_refresh)
+    result = job.resume()._asdict()
+    assert [name for name, ids in result.items() if job.pk in ids] == ["gone"]
+
+
+def test_job_that_is_removed_after_its_conflict_is_only_gone(monkeypatch):
+    first, other = dispatch(spec(dedup="a"), spec())
+    finish("failed", first, other)
+    dispatch(spec(dedup="a"))
+    refresh = Workflow.refresh
+    refreshes = count()
+
+    def remove_and_refresh(workflow):
+        # The first retry has then reported the conflict.
+        if next(refreshes) == 1:
+            select(first).remove()
+        refresh(workflow)
+
+    monkeypatch.setattr(Workflow, "refresh", remove_and_refresh)
+    result = select(first, other).resume()
+    assert (result.conflicts, result.gone) == ({}, pks(first))
 
 
 def test_rollback_undoes_resume(broken):
