@@ -698,7 +698,7 @@ def test_in_process_task_is_notified_of_lost_lease(announcement, monkeypatch):
 def test_worker_threads_close_their_connections(drain_in_process, monkeypatch):
     # Stop the pruner from opening a connection, however long the test takes.
     monkeypatch.setattr(pruner, "_PRUNE_INTERVAL_SECONDS", 3600)
-    opened = []
+    old_threads, opened = set(threading.enumerate()), []
 
     def note(connection, **kwargs):
         opened.append(connection)
@@ -720,10 +720,10 @@ def test_worker_threads_close_their_connections(drain_in_process, monkeypatch):
     # One connection each for the two job threads, the settler, the lease keeper, the
     # run counter, the loop and the command.
     assert len({id(c) for c in opened}) <= 7
-    names = {t.name for t in threading.enumerate() if t.name.startswith("leasequeue")}
-    assert names <= {
-        "leasequeue-watchdog"
-    }  # has no connection, and lives as long as the process
+    new_threads = set(threading.enumerate()) - old_threads
+    names = {t.name for t in new_threads if t.name.startswith("leasequeue")}
+    # The watchdog has no connection, and lives as long as the process.
+    assert names <= {"leasequeue-watchdog"}
 
 
 # --- Other ways to start a worker

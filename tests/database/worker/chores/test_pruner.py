@@ -244,13 +244,15 @@ def test_worker_prunes_while_running_jobs(monkeypatch):
         "django_leasequeue.worker.chores.pruner._PRUNE_INTERVAL_SECONDS", 0.02
     )
     create_old_jobs(3)
+    old_threads = set(threading.enumerate())
     worker = InProcessWorker(options(), DrainProgress())
     with in_thread(worker.run):
         eventually(lambda: not Job.objects.exists())
         job = add.dispatch(1, 2).job
         eventually(lambda: row(job)["status"] == "succeeded")
         worker.stop.request(StopLevel.GRACEFUL, "the test is done")
-    assert not any(t.name == "leasequeue-pruner" for t in threading.enumerate())
+    new_threads = set(threading.enumerate()) - old_threads
+    assert "leasequeue-pruner" not in {t.name for t in new_threads}
 
 
 def test_prune_errors_do_not_stop_worker(monkeypatch):
