@@ -285,6 +285,13 @@ RELEASES = [
         deselected=DESELECTED_SINCE_0_3_0,
         exceptions=EXCEPTIONS_SINCE_0_3_0,
     ),
+    Release(
+        "0.5.0",
+        "550c8ebee13ceed72a4f8131e02605c4375ade07",
+        tests=TESTS_SINCE_0_2_0,
+        deselected=DESELECTED_SINCE_0_3_0,
+        exceptions=EXCEPTIONS_SINCE_0_3_0,
+    ),
 ]
 COMMITS = {release.name: release.commit for release in RELEASES}
 
