@@ -93,6 +93,13 @@ def find_pgpool():
     raise ServerMissing("Pgpool-II is not installed")
 
 
+def find_cache_server(name):
+    """Return the Program for "redis-server" or "memcached", or raise ServerMissing."""
+    if path := _find_on_path(name):
+        return Program(name, path, "")
+    raise ServerMissing(f"{name} is not installed")
+
+
 def find_promtool():
     """Return the path of Prometheus' promtool, or None if it is not installed."""
     private = install_dir("prometheus") / "bin"

@@ -9,11 +9,13 @@ from tests.support.runner.environments import WORK_DIR
 SYSTEM_MEGABYTES = {
     "chromium": 830,
     "mariadb": 70,
+    "memcached": 55,
     "mysqlclient's build tools": 300,
     "pgbouncer": 80,
     "pgpool": 80,
     "postgres": 340,
     "python3-venv": 5,
+    "redis-server": 10,
     "wine": 1200,  # Includes a private Python for Windows.
 }
 PRIVATE_MEGABYTES = {

@@ -14,6 +14,7 @@ from tests.support.runner import system_packages, wine
 from tests.support.runner.environments import DJANGO_BY_PYTHON, WORK_DIR
 
 TOX = ["tox", "--constraint", str(bootstrap.ROOT / "tests" / "constraints.txt")]
+CACHE_TESTS = "tests/crash/test_cache_servers.py"
 WINE_TESTS = "tests/crash/test_wine.py"
 
 
@@ -84,6 +85,11 @@ class Installer:
                 tools["pgpool"] = system_packages.ensure_pgpool
             if runs_everything or (env.has("full", "sqlite") and wants_browser):
                 tools["chromium"] = system_packages.ensure_browser
+            if (env.has("all", "sqlite") or env.has("full", "sqlite")) and (
+                not paths or any(CACHE_TESTS in path for path in paths)
+            ):
+                for name in ("memcached", "redis-server"):
+                    tools[name] = partial(system_packages.ensure_cache_server, name)
             if runs_everything or any(WINE_TESTS in path for path in paths):
                 tools["wine"] = wine.ensure_wine
         return tools

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from example_project import bootstrap
@@ -67,22 +68,30 @@ def ensure_server(name, *, install=True):
 
 def ensure_pgbouncer(*, install=True):
     """Return the Program for PgBouncer, installing it if needed, or raise ServerMissing."""
-    return _ensure_pooler(server_programs.find_pgbouncer, "pgbouncer", install)
+    find = server_programs.find_pgbouncer
+    return _ensure_package(find, "pgbouncer", "test behind a pooler", install)
 
 
 def ensure_pgpool(*, install=True):
     """Return the Program for Pgpool-II, installing it if needed, or raise ServerMissing."""
-    return _ensure_pooler(server_programs.find_pgpool, "pgpool2", install)
+    find = server_programs.find_pgpool
+    return _ensure_package(find, "pgpool2", "test behind a pooler", install)
 
 
-def _ensure_pooler(find, package, install):
+def ensure_cache_server(name, *, install=True):
+    """Return the Program of a cache server, installing it if needed, or raise ServerMissing."""
+    find = partial(server_programs.find_cache_server, name)
+    return _ensure_package(find, name, "test the cache clients", install)
+
+
+def _ensure_package(find, package, purpose, install):
     try:
         return find()
     except ServerMissing as missing:
         if not install:
             raise
         try:
-            bootstrap.apt_install([package], "test behind a pooler")
+            bootstrap.apt_install([package], purpose)
         except CannotInstall as error:
             raise ServerMissing(f"{missing}; {error}") from None
     return find()
