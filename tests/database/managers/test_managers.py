@@ -27,6 +27,19 @@ def test_status_filters():
     assert set(jobs.finished()) == set(ended)
 
 
+def test_group_of_none_selects_no_jobs():
+    """The label may come from a nullable column, and must not match the jobs without a group."""
+    for state in ("scheduled", "leased", "failed"):
+        JobFactory(**{state: True})
+    before = list(Job.objects.order_by("pk").values())
+    jobs = Job.objects.group(None)
+    for name in ("cancel", "retry", "resume", "run_now", "force_release", "remove"):
+        assert not any(getattr(jobs, name)())
+    assert not any(jobs.change(priority=1))
+    assert not any(jobs.wait(0).values())
+    assert list(Job.objects.order_by("pk").values()) == before
+
+
 @pytest.mark.parametrize(
     "operation",
     [
