@@ -121,7 +121,7 @@ def try_dump_result(
     """Return (JSON, None) for a task's return value, or (None, reason) if it can't be stored.
 
     If the value has an unsupported type, it is tried again after `mark_enums(value)`, and
-    with plain values in place of those of NumPy and Pydantic.
+    with plain values in place of those of other libraries.
     """
     dump_result = partial(
         dump, label="result", max_bytes=max_bytes, convert=True, typed=True, keys=True
@@ -178,9 +178,9 @@ _encode_json = json.JSONEncoder(
 _json_decoder = json.JSONDecoder(parse_constant=_reject_nan_and_infinity)
 
 
-# Results from NumPy and Pydantic
+# Results from NumPy, Pydantic and Django REST framework
 #
-# Their classes are recognized by name, so that neither library is imported.
+# Their classes are recognized by name, so that none of these libraries is imported.
 
 _NUMPY_SCALAR = "numpy.generic"
 _NUMPY_ARRAY = "numpy.ndarray"
@@ -188,10 +188,15 @@ _PYDANTIC_MODEL = "pydantic.main.BaseModel"
 # The values of dtype.kind for booleans, numbers, strings and objects. With other kinds,
 # tolist() can lose meaning: it returns a time in nanoseconds as an int.
 _PLAIN_NUMPY_KINDS = frozenset("biufUTO")
+# The classes of `serializer.data`. Unlike other subclasses, they hold no further data.
+_SERIALIZER_DATA_TYPES: dict[str, type] = {
+    "rest_framework.utils.serializer_helpers.ReturnDict": dict,
+    "rest_framework.utils.serializer_helpers.ReturnList": list,
+}
 
 
 def _simplify_result(result: Any, max_bytes: int) -> Any:
-    """Return a copy with plain values in place of NumPy's values and Pydantic's models.
+    """Return a copy with plain values in place of the libraries' values and special strings.
 
     Any other value is left for dump() to check.
     """
@@ -214,6 +219,7 @@ def _simplify_result(result: Any, max_bytes: int) -> Any:
             check_size(size + sum(accumulate(value.shape, operator.mul)))
         value = _convert_library_value(value, library_class)
         json_type = _get_json_type(type(value))
+        json_type = _SERIALIZER_DATA_TYPES.get(_get_class_path(json_type), json_type)
         if json_type is list:
             return [simplify(item, depth + 1) for item in value]
         if json_type is dict:
@@ -221,14 +227,25 @@ def _simplify_result(result: Any, max_bytes: int) -> Any:
                 simplify_key(key): simplify(item, depth + 1)
                 for key, item in value.items()
             }
-        return value
+        return _simplify_string(value)
 
     def simplify_key(key: Any) -> Any:
         if type(key) is str or _find_library_class(type(key)) != _NUMPY_SCALAR:
-            return key
+            return _simplify_string(key)
         return _convert_library_value(key, _NUMPY_SCALAR)
 
     return simplify(result, 0)
+
+
+def _simplify_string(value: Any) -> Any:
+    """Convert a lazy string or an instance of a str subclass. Return other values unchanged."""
+    if type(value) is not str and issubclass(type(value), str | Promise):
+        with suppress(Exception):
+            text = str.__str__(value) if issubclass(type(value), str) else str(value)
+            # A class that masks its text holds a secret, which the admin must not show.
+            if str(value) == text and repr(text) in repr(value):
+                return text
+    return value
 
 
 def _convert_library_value(value: Any, library_class: str | None) -> Any:
@@ -250,10 +267,13 @@ def _convert_library_value(value: Any, library_class: str | None) -> Any:
 def _find_library_class(value_type: type) -> str | None:
     """Return the path of the NumPy or Pydantic class that a type inherits from, or None."""
     for cls in value_type.__mro__:
-        path = f"{getattr(cls, '__module__', '')}.{cls.__qualname__}"
-        if path in _LIBRARY_HINTS:
+        if (path := _get_class_path(cls)) in _LIBRARY_HINTS:
             return path
     return None
+
+
+def _get_class_path(cls: type) -> str:
+    return f"{getattr(cls, '__module__', '')}.{cls.__qualname__}"
 
 
 # Full validation of arbitrary values

@@ -15,7 +15,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.db.models import TextChoices
 from django.http import HttpRequest, QueryDict
-from django.utils.functional import SimpleLazyObject
+from django.utils.functional import SimpleLazyObject, lazy
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext_lazy
 from hypothesis import given
@@ -369,7 +369,8 @@ def test_invalid_json_raises_value_error(text):
         {1},
         b"abc",
         User(pk=1),
-        gettext_lazy("Pending"),
+        lazy(lambda: 7, int)(),
+        lazy(lambda: 1 / 0, str)(),
         "x" * 1_000_000,
         float("nan"),
         "a\0b",
