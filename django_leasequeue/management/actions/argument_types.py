@@ -1,4 +1,4 @@
-"""Check the arguments of `jobs dispatch` against the task's annotations.
+"""Check the arguments that are given to `manage.py jobs` against the task's annotations.
 
 Nothing is converted, since "false" or 12.50 could have been meant in several ways.
 """
@@ -11,6 +11,7 @@ from typing import Any
 from uuid import UUID
 
 from django_leasequeue import typed_json
+from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.manual import ManualTask, list_values
 from django_leasequeue.tasks.values.annotations import mark_without_annotations
 
@@ -45,6 +46,15 @@ def iter_type_errors(
     for name, value in arguments.items():
         if expected := _describe_expected(task, task.signature.parameters[name], value):
             yield f"Argument {name!r} must be {expected}."
+
+
+def iter_type_warnings(
+    task_name: str, args: list[Any] | None, kwargs: dict[str, Any] | None
+) -> Iterator[str]:
+    """Yield the messages of iter_type_errors() as warnings, or none for an unknown task."""
+    if task := registry.find(task_name):
+        for error in iter_type_errors(ManualTask(task), args or [], kwargs or {}):
+            yield f"Warning: {error} {task_name} will receive the value unconverted."
 
 
 def _describe_expected(

@@ -23,6 +23,7 @@ from django_leasequeue.jobs.actions.retry_warnings import (
 from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.wording import Action
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
+from django_leasequeue.management.actions.argument_types import iter_type_warnings
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
@@ -210,6 +211,9 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     selected = _fetch_selected_jobs(context, matching, action)
     if subcommand.options:
         _validate_new_values(context, options, selected)
+        for task in sorted({job.task for job in selected.values()}):
+            for text in iter_type_warnings(task, options["args"], options["kwargs"]):
+                context.stderr.write_text(text)
         options["let_expire"] = True
     if context.arguments.get("terminate"):
         options["terminate"] = True

@@ -13,6 +13,7 @@ from django_leasequeue.exceptions import (
     UndiscoverableTask,
     UnknownTask,
 )
+from django_leasequeue.management.actions.argument_types import iter_type_warnings
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_duration_argument,
@@ -238,6 +239,8 @@ def _create_or_update_schedule(
             "repeat the command with all options."
         )
     _print_warnings(context, [schedule])
+    for text in iter_type_warnings(schedule.task, schedule.args, schedule.kwargs):
+        context.stderr.write_text(text)
     next_tick = _format_time(schedule.next_tick) or f"none, it is {schedule.state}"
     bounds = "".join(
         f" {label}: {_format_time(at)}."
@@ -288,6 +291,9 @@ def _run_schedule_now(
     if not dispatches:
         return "The schedule was removed in the meantime."
     [(job, outcome)] = dispatches
+    args, kwargs = action_options.get("args"), action_options.get("kwargs")
+    for text in iter_type_warnings(job.task, args, kwargs):
+        context.stderr.write_text(text)
     _print_result(
         context,
         f"Job {job.pk}: {outcome.value}.",
