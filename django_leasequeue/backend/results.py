@@ -32,6 +32,7 @@ from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.private_api.task_results import (
     RETURN_VALUE_FIELD_NAME,
     check_result_fields,
+    get_field_defaults,
 )
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
@@ -106,6 +107,10 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
                     },
                 )
                 return object.__getattribute__(self, name)
+        # A later version of Django may have added a field, which the backend doesn't set.
+        if name in (defaults := get_field_defaults(TaskResult)):
+            _set_fields(self, {name: defaults[name]})
+            return defaults[name]
         raise AttributeError(f"{type(self).__name__!r} has no attribute {name!r}")
 
     def __getstate__(self) -> list[Any]:

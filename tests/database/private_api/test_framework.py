@@ -257,7 +257,8 @@ def test_task_result_has_the_fields_that_the_backend_sets():
 
 
 @pytest.mark.parametrize(
-    "names", [["id"], ["id", "status", "added"], ["id", "renamed"]]
+    "names",
+    [["id"], ["id", "status", "added"], ["id", "renamed"], ["id", ("renamed", int, 0)]],
 )
 def test_other_fields_of_a_task_result_are_rejected(names):
     with pytest.raises(ImproperlyConfigured, match="differs in these fields"):
