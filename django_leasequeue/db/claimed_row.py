@@ -60,15 +60,25 @@ def claimed_job_columns_sql(
     seconds_until_expiry_sql: str,
     timestamp_sql: Callable[[str], str] = str,
     group_sql: str = '"group"',
+    operand_sql: Callable[[str], str] = str,
 ) -> str:
     """Return the SELECT list for a ClaimedJobRow, without its last two columns.
 
     Each statement appends those two, `claims` and `claimed_at`. `timestamp_sql(column)`
     returns the SQL that reads a datetime column. `group_sql` is the quoted name of `group`.
+    For `operand_sql`, see BaseJobStatements.
     """
+    started_at, status, attempted_at, nonce = map(
+        operand_sql, ["started_at", "status", "last_attempted_at", "nonce"]
+    )
+    # The job has never started, or is running for the first time.
+    is_first_start = (
+        f"{started_at} IS NULL OR "
+        f"({status} = 'running' AND {started_at} = {attempted_at})"
+    )
     expressions = {
-        "expires_in": seconds_until_expiry_sql,
-        "created_at": f"CASE WHEN nonce IS NULL THEN {timestamp_sql('created_at')} END",
+        "expires_in": f"CASE WHEN {is_first_start} THEN {seconds_until_expiry_sql} END",
+        "created_at": f"CASE WHEN {nonce} IS NULL THEN {timestamp_sql('created_at')} END",
         "errors_text": "errors",
         "group": group_sql,
     }

@@ -65,7 +65,8 @@ class FollowerStatements:
 
     def first_group_follower_sql(self) -> str:
         """Return an expression for a job that follows the current row's group, or NULL."""
-        group = f"{self._table}.{self._statements.connection.ops.quote_name('group')}"
+        column = self._statements.connection.ops.quote_name("group")
+        group = self._statements.operand_sql(f"{self._table}.{column}")
         by_after = self._index_range_sql(_BY_GROUP, group)
         by_after_group = self._index_range_sql(_WAITS_BY_GROUP, group)
         return f"""

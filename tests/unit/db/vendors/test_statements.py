@@ -33,13 +33,12 @@ def build(statements_class):
     )
 
 
-def returned_columns(module, sql):
+def returned_columns(sql):
     listed = re.sub(
         r"DATE_PART\('epoch', (\w+)\)", r"\1", RETURNED_COLUMNS_RE.search(sql)[1]
     )
-    listed = listed.replace(module._SECONDS_UNTIL_EXPIRY_SQL, "expires_in").replace(
-        "::text", ""
-    )
+    listed = re.sub(r"COALESCE\((\w+), NULL\)", r"\1", listed).replace("::text", "")
+    listed = re.sub(r"CASE WHEN started_at .*?expires_at.*? END", "expires_in", listed)
     listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
     return [column.strip().strip('"`') for column in listed.split(",")]
 
@@ -48,16 +47,16 @@ def returned_columns(module, sql):
 def test_claims_select_the_fields_of_claimed_row(module, statements_class):
     statements = build(statements_class)
     expected = [COLUMNS.get(name, name) for name in ClaimedJobRow._fields]
-    assert returned_columns(module, statements.select_claimed_jobs_sql()) == expected
+    assert returned_columns(statements.select_claimed_jobs_sql()) == expected
     if module is not mysql:
-        assert returned_columns(module, statements.start_due_jobs_sql(2)) == expected
+        assert returned_columns(statements.start_due_jobs_sql(2)) == expected
     # These read a row before it is started, so they compute the last two columns.
     for sql in (
         statements.lock_due_jobs_sql(False, 2),
         statements.lock_due_jobs_sql(True, 2),
         statements.lock_job_by_id_sql(),
     ):
-        columns = returned_columns(module, sql)
+        columns = returned_columns(sql)
         assert columns[: len(expected) - 1] == [*expected[:-2], "claims + 1"]
 
 
