@@ -25,7 +25,7 @@ class Statement:
     has_sort: bool = False
     # The number of rows and index entries read. On SQLite, this is the number of
     # virtual machine instructions divided by eight, which is roughly the cost of one
-    # row.
+    # row. Only the instructions up to the first row of the result count.
     rows_read: int = 0
     plan: str = ""
 

@@ -217,15 +217,13 @@ def test_listing_lanes_reads_few_rows_per_lane():
 def test_listing_lanes_only_reads_selected_queues(queues):
     """The cost doesn't depend on the number of queues that the worker doesn't select."""
     with capture_query_plans("other") as seen:
-        all_lanes = db.get_pending_lanes(Job.objects.using("other"))
+        db.get_pending_lanes(Job.objects.using("other"), queues)
+        added = [JobFactory(using="other", queue=f"extra{n}") for n in range(20)]
         lanes = db.get_pending_lanes(Job.objects.using("other"), queues)
-    all_queues_statement, statement = seen
+    before, *_, after = seen
     assert {lane.queue for lane in lanes} == set(queues) - {"empty"}
-    assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
-    share = (len(lanes) + len(queues)) / len(all_lanes)
-    # The probes for limited jobs, waiting lines and timed pauses don't shrink with the queues.
-    lane_rows = statement.rows_read - 3
-    assert lane_rows <= 2 * share * all_queues_statement.rows_read, statement
+    assert after.indexes - PROBED_INDEXES == {"leasequeue_claim"}, after
+    assert after.rows_read - before.rows_read < len(added) / 2, after
 
 
 @pytest.mark.parametrize("queues, exclude", [("*", ""), ("q1,q2", ""), ("*", "q0,q1")])
@@ -631,6 +629,14 @@ def test_unblocking_followers_in_a_settle_is_cheap(count):
     with capture_query_plans("other") as seen:
         jobs.settle([(job, Succeeded("7")) for job in claimed])
     assert jobs.get(pk=follower.pk).unblocked_at
+    assert_cheap(seen)
+
+
+def test_looking_for_a_groups_followers_in_a_settle_is_cheap():
+    JobFactory(using="other", queue="grouped", group="unfollowed")
+    [job] = claim(1, "grouped", using="other", expired=False)
+    with capture_query_plans("other") as seen:
+        Job.objects.using("other").settle([(job, Succeeded("7"))])
     assert_cheap(seen)
 
 
