@@ -14,11 +14,14 @@
   pool.
 - LEASEQUEUE_TEST_SQLITE: wal (default), or plain for Django's default SQLite
   configuration.
+- LEASEQUEUE_TEST_SQLITE_VERSION: the SQLite, such as 3.40, that each process must have
+  loaded.
 """
 
 import gc
 import json
 import os
+import sqlite3
 import sys
 import tempfile
 from pathlib import Path
@@ -44,6 +47,11 @@ USES_PSYCOPG2 = (
 if USES_PSYCOPG2:
     # Django uses psycopg2 only if psycopg can't be imported.
     sys.modules["psycopg"] = sys.modules["psycopg_pool"] = None  # type: ignore[assignment]
+if _series := os.environ.get("LEASEQUEUE_TEST_SQLITE_VERSION"):
+    # LD_PRELOAD has no effect on a Python that is linked statically with SQLite.
+    assert sqlite3.sqlite_version.startswith(f"{_series}."), (
+        f"Python has loaded SQLite {sqlite3.sqlite_version} instead of {_series}."
+    )
 RUN = os.environ.get("LEASEQUEUE_TEST_RUN") or str(os.getpid())
 SQLITE_FOLDER = Path(tempfile.gettempdir()) / f"leasequeue-tests-{RUN}"
 SQLITE_OPTIONS = {

@@ -100,6 +100,14 @@ def find_cache_server(name):
     raise ServerMissing(f"{name} is not installed")
 
 
+def find_sqlite(series):
+    """Return the path of the library of a SQLite such as "3.40", or raise ServerMissing."""
+    path = install_dir(f"sqlite-{series}") / "lib" / "libsqlite3.so.0"
+    if not path.exists():
+        raise ServerMissing(f"SQLite {series} is not installed")
+    return path
+
+
 def find_promtool():
     """Return the path of Prometheus' promtool, or None if it is not installed."""
     private = install_dir("prometheus") / "bin"

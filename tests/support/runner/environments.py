@@ -33,6 +33,11 @@ class Environment:
         return self._get_version("django")
 
     @property
+    def sqlite(self):
+        """The version of SQLite that replaces Python's own, such as "3.40", or None."""
+        return self._get_version("sqlite")
+
+    @property
     def database(self):
         """A server's name as in server_programs.py, "sqlite", or None for the linters."""
         if any(map(self.has, ["lint", "pyright", "docs"])):

@@ -29,6 +29,7 @@ PRIVATE_MEGABYTES = {
     "postgres-18": 160,
     "promtool": 50,
     "python": 150,
+    "sqlite": 20,
 }
 # The environments of the tests include their share of the bytecode cache.
 TOX_MEGABYTES = {"all packages": 1100, "test packages": 380}

@@ -77,6 +77,9 @@ class Installer:
             runs_everything = env.has("all", "sqlite") and not paths
             if env.has("cluster", "mariadb"):
                 tools["galera"] = system_packages.ensure_galera
+            if env.sqlite:
+                ensure = partial(system_packages.ensure_sqlite, env.sqlite)
+                tools[f"sqlite ({env.sqlite})"] = ensure
             if env.has("all"):
                 tools["promtool"] = system_packages.ensure_promtool
             if env.has("postgres") and env.runs_pytest:
@@ -172,6 +175,11 @@ class Installer:
                     ]
                 else:
                     self.leave_out(message)
+                    self.environments = [
+                        env
+                        for env in self.environments
+                        if name != f"sqlite ({env.sqlite})"
+                    ]
 
     def drop(self, environment, reason):
         self.leave_out(f"{environment.name}: {reason}")

@@ -127,6 +127,21 @@ def ensure_galera(*, install=True):
     return server_programs.find_galera()
 
 
+def ensure_sqlite(series, *, install=True):
+    """Return the path of a SQLite library, installing it if needed, or raise ServerMissing."""
+    try:
+        return server_programs.find_sqlite(series)
+    except ServerMissing as missing:
+        if not install:
+            raise
+        directory = server_programs.install_dir(f"sqlite-{series}")
+        try:
+            install_from_conda(f"sqlite={series}", directory)
+        except CannotInstall as error:
+            raise ServerMissing(f"{missing}; {error}") from None
+    return server_programs.find_sqlite(series)
+
+
 def ensure_promtool(*, install=True):
     """Install promtool into a private directory if it is missing, or raise ServerMissing."""
     if install and not server_programs.find_promtool() and shutil.which("apt-get"):

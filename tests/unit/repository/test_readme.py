@@ -29,11 +29,11 @@ def test_versions_match_the_test_matrix():
         assert re.search(
             rf"{django} on (Python )?([\d. and]+ )?{python}\b", documents.README
         )
-    for server in [name for name in environments.DATABASES if "-" in name]:
-        kind, _, series = server.partition("-")
-        row = re.search(
-            rf"^\| {DISPLAY_NAMES[kind]} \|[^|]+\|([^|]+)\|", documents.README, re.M
-        )
+    servers = [name.split("-") for name in environments.DATABASES if "-" in name]
+    tested = [(DISPLAY_NAMES[kind], series) for kind, series in servers]
+    tested += [("SQLite", e.sqlite) for e in environments.TIERS["release"] if e.sqlite]
+    for name, series in tested:
+        row = re.search(rf"^\| {name} \|[^|]+\|([^|]+)\|", documents.README, re.M)
         assert series in row[1].replace(",", " ").split()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     oldest = project["requires-python"].removeprefix(">=")
