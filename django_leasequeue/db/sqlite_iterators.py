@@ -27,15 +27,25 @@ def has_unfinished_iterator(connection: Any) -> bool:
     return False
 
 
+def note_unfinished_iterator(error: OperationalError, connection: Any) -> None:
+    """Add a note to "database is locked" if the connection has an unfinished iterator."""
+    note = f"{ITERATOR_HINT}."
+    # The error of a dispatch in a job gets here twice.
+    if (
+        note not in getattr(error, "__notes__", ())
+        and is_transient(error, connection)
+        and has_unfinished_iterator(connection)
+    ):
+        error.add_note(note)
+
+
 @contextmanager
 def add_iterator_hint(using: str) -> Iterator[None]:
-    """Add a note to "database is locked" if this thread has an unfinished iterator."""
+    """Apply note_unfinished_iterator() to an error that the block raises."""
     try:
         yield
     except OperationalError as error:
-        connection = connections[using]
-        if is_transient(error, connection) and has_unfinished_iterator(connection):
-            error.add_note(f"{ITERATOR_HINT}.")
+        note_unfinished_iterator(error, connections[using])
         raise
 
 

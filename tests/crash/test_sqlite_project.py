@@ -1,5 +1,6 @@
 """Test iterators and backups with a real worker, in a project with its own SQLite file."""
 
+import json
 import os
 import sqlite3
 import subprocess
@@ -29,9 +30,12 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sql
 LEASEQUEUE = {"MIDDLEWARE": ["contextlib.nullcontext"]}
 """
 TASKS = """
-import asyncio, gc, threading
+import asyncio, contextlib, gc, sqlite3, threading
+from asgiref.sync import sync_to_async
+from django.db import connection
 from django_leasequeue import Snooze, task
 from django_leasequeue.backoff import Fixed
+from django_leasequeue.jobs.dispatch import dispatch
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.steps.run import queries
 
@@ -82,6 +86,27 @@ async def aread(context, ending):
 @task
 def greet():
     pass
+
+def write_while_locked(write):
+    with contextlib.closing(sqlite3.connect("db.sqlite3", timeout=60)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        connection.cursor().execute("PRAGMA busy_timeout = 0")
+        write()
+
+def update():
+    Queue.objects.update(paused_at=None)
+
+@task(max_attempts=1)
+def save(in_iterator, write):
+    dispatch.DISPATCH_TIMEOUT_SECONDS = 0
+    rows = Queue.objects.all()
+    for row in rows.iterator(chunk_size=1) if in_iterator else rows:
+        write_while_locked({"update": update, "dispatch": greet.dispatch}[write])
+
+@task(max_attempts=1)
+async def asave():
+    async for row in Queue.objects.aiterator(chunk_size=1):
+        await sync_to_async(write_while_locked)(update)
 
 @task(takes_context=True)
 def greet_all(context):
@@ -162,6 +187,23 @@ def test_run_ends_despite_an_unfinished_iterator(start_worker, tmp_path, capfd, 
         assert text in (errors or "")
     warnings = capfd.readouterr().err.count("is waiting: SQLite can't write")
     assert warnings == (task == "aread")
+
+
+def test_error_of_a_write_names_the_iterator_once(start_worker, tmp_path):
+    counts = {
+        "save.dispatch(True, 'update')": 1,
+        "save.dispatch(True, 'dispatch')": 1,
+        "save.dispatch(False, 'update')": 0,
+        "asave.dispatch()": 1,
+    }
+    start_worker(OPTIONS, "\n".join(counts), "--threads=1")
+    file = tmp_path / "db.sqlite3"
+    failed = "SELECT errors FROM leasequeue_job WHERE status = 'failed' ORDER BY id"
+    eventually(lambda: len(query(file, failed)) == len(counts))
+    for [errors], count in zip(query(file, failed), counts.values(), strict=True):
+        [error] = json.loads(errors)
+        assert "database is locked" in error["traceback"]
+        assert error["traceback"].count(HINT) == count
 
 
 def test_loops_and_backup_of_the_guide(start_worker, tmp_path):

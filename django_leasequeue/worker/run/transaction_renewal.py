@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import Error, connections
+from django.db import Error, OperationalError, connections
 
 from django_leasequeue import clock
 from django_leasequeue.db import transactions
 from django_leasequeue.db.errors import in_transaction
+from django_leasequeue.db.sqlite_iterators import note_unfinished_iterator
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.lease_guard import row_with_claim_token
 from django_leasequeue.private_api.connections import get_execute_wrappers
@@ -90,6 +91,10 @@ def _execute_and_renew_lease(
     """Execute a statement on SQLite, and renew the lease if it ran in autocommit mode."""
     try:
         return execute(sql, params, many, context)
+    except OperationalError as error:
+        # This can't wait until the task has ended, as leaving a loop closes its iterator.
+        note_unfinished_iterator(error, context["connection"])
+        raise
     finally:
         # Skip the renewal in two cases. A statement that returns rows may still be
         # running. And the renewal itself sends BEGIN, so renewing after BEGIN would
