@@ -15,7 +15,7 @@ from datetime import timedelta
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.management import call_command
-from django.utils.translation import gettext_lazy
+from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.backoff import Fixed
@@ -96,7 +96,7 @@ UNSTORABLE_RESULTS = {
     "set": lambda: {1},
     "bytes": lambda: b"x",
     "model": lambda: Effect(name="x"),
-    "lazy": lambda: gettext_lazy("x"),
+    "lazy": lambda: SimpleLazyObject(str),
     "huge": lambda: "x" * 100_000_000,
     "nan": lambda: float("nan"),
     "nul": lambda: "a\0b",
