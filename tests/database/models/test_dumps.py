@@ -9,7 +9,7 @@ from django.contrib.auth.models import Group
 from django.core import serializers
 from django.core.management import call_command
 from django.db import connection
-from django.db.models.signals import post_save
+from django.db.models.signals import post_save, pre_delete
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import (
@@ -18,6 +18,7 @@ from django_leasequeue.models import (
     Job,
     KnownError,
     Queue,
+    Schedule,
     Slots,
     StackRequest,
     Step,
@@ -26,12 +27,13 @@ from django_leasequeue.models import (
     TimedWorker,
     WaitingJob,
     WaitingLine,
+    Worker,
 )
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.monitoring.runs import run_counts
 from tests.support.factories import JobFactory, make_worker
-from tests.support.scheduling import create_schedule
+from tests.support.scheduling import create_schedule, database_now
 from tests.tasks import add
 
 pytestmark = pytest.mark.server
@@ -176,3 +178,76 @@ def test_job_is_loaded_over_itself(load):
     job.args = [3, 4]
     load(job)
     assert pending_arguments() == [[3, 4]] and Expiry.objects.exists()
+
+
+# --- Rows that a worker has stored before a fixture is loaded
+
+
+def create_step(job, name):
+    values = {"round": 1, "seconds": 0.5, "attempt": 1, "recorded_at": database_now()}
+    return Step.objects.create(job=job, name=name, **values)
+
+
+@pytest.mark.parametrize("is_swapped", [True, False])
+@pytest.mark.parametrize(
+    "model, field, create",
+    [
+        (Schedule, "name", create_schedule),
+        (Worker, "name", make_worker),
+        (
+            Declaration,
+            "digest",
+            lambda digest: Declaration.objects.create(
+                digest=digest, seen_at=DatabaseNow()
+            ),
+        ),
+    ],
+    ids=["schedule", "worker", "declaration"],
+)
+def test_loaded_row_replaces_its_namesake(load, model, field, create, is_swapped):
+    ids = [create(**{field: name}).pk for name in "abc"]
+    a, b, _ = model.objects.order_by("pk")
+    a.pk, b.pk = (b.pk, a.pk) if is_swapped else (a.pk + 50, b.pk + 50)
+    load(a, b)
+    stored = dict(model.objects.values_list(field, "pk"))
+    assert stored == {"a": a.pk, "b": b.pk, "c": ids[2]}
+
+
+def test_replacing_a_schedule_does_not_cascade(load):
+    """A project's rows that were just loaded may refer to the id of the replaced schedule."""
+    create_schedule()
+    schedule, deleted = Schedule.objects.get(), []
+    schedule.pk += 50
+
+    def receive(instance, **kwargs):
+        deleted.append(instance)
+
+    pre_delete.connect(receive)
+    try:
+        load(schedule)
+    finally:
+        pre_delete.disconnect(receive)
+    assert (Schedule.objects.get(), deleted) == (schedule, [])
+
+
+@pytest.mark.parametrize("has_run", [True, False])
+def test_loaded_job_takes_the_tick_of_another_job(load, has_run):
+    job = dumped_job(1, 2, ids_ahead=50)
+    job.schedule, job.tick = "s", database_now().replace(microsecond=0)
+    holder = JobFactory(succeeded=has_run, schedule="s", tick=job.tick)
+    manual_run = JobFactory(schedule="s")
+    load(job)
+    holder.refresh_from_db()
+    assert holder.status == ("succeeded" if has_run else "cancelled")
+    assert Job.objects.get(tick=job.tick) == job
+    assert set(Job.objects.pending()) == {job, manual_run}
+
+
+def test_loaded_job_does_not_inherit_steps(load):
+    job = dumped_job(1, 2, ids_ahead=50)
+    overwritten = JobFactory(id=job.pk, succeeded=True)
+    create_step(overwritten, "charge")
+    step = create_step(overwritten, "reserve")
+    step.pk += 50
+    load(job, step)
+    assert Step.objects.get() == step
