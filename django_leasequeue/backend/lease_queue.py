@@ -48,9 +48,11 @@ from django_leasequeue.exceptions import (
     UnknownTask,
     UnsupportedResult,
 )
+from django_leasequeue.jobs.dispatch.immediate import run_if_immediate
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.tasks.tracebacks import add_task_frame
 from django_leasequeue.tasks.values.serialization import dump, stringify_keys
@@ -174,7 +176,7 @@ class LeaseQueueBackend(BaseTaskBackend):
                 limits[name] = [] if limit is None else limit
         queue_task: Any = SimpleNamespace(options=task_options)
         try:
-            dispatch = jobs.dispatch(
+            spec = JobSpec(
                 queue_task,
                 values,
                 kwargs,
@@ -187,18 +189,21 @@ class LeaseQueueBackend(BaseTaskBackend):
                 **options,
                 **limits,
             )
+            dispatch, using = jobs._store_job(spec)
         except UndiscoverableTask as error:
             raise InvalidTask(str(error)) from error
-        job = dispatch.job
-        if not dispatch.added:
-            return dispatch, results.result_from_job(job, self.alias)
-        # The job may already have run, if the IMMEDIATE setting is on.
-        result = (
-            results.result_from_job(job, self.alias)
-            if job.claims or job.is_final
-            else results.result_for_new_job(job, task, self.alias)
-        )
-        task_enqueued.send(type(self), task_result=result)
+        job, result = dispatch.job, None
+        if dispatch.added:
+            result = (
+                results.result_from_job(job, self.alias)
+                if job.is_final
+                else results.result_for_new_job(job, task, self.alias)
+            )
+            task_enqueued.send(type(self), task_result=result)
+        # Run the job only now, so that task_enqueued precedes task_started.
+        run_if_immediate([dispatch], using)
+        if result is None or job.claims or job.is_final:
+            result = results.result_from_job(job, self.alias)
         return dispatch, result
 
     def _warn_about_ignored_options(

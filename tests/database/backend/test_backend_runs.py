@@ -277,6 +277,28 @@ def test_task_enqueued_receiver_error_propagates_to_caller():
     assert Job.objects.count() == 1
 
 
+@pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
+@pytest.mark.parametrize("mode", [True, "eager"])
+def test_task_enqueued_precedes_an_immediate_run(sent_signals, settings, mode, block):
+    settings.DEBUG, settings.LEASEQUEUE = True, tasks.SETTINGS | {"IMMEDIATE": mode}
+    with block():
+        result = tasks.answer.enqueue()
+    assert [(name, sent.status) for name, sent, _ in sent_signals] == [
+        ("enqueued", "READY"),
+        ("started", "RUNNING"),
+        ("finished", "SUCCESSFUL"),
+    ]
+    awaited_commit = mode is True and block is transaction.atomic
+    assert result.status == ("READY" if awaited_commit else "SUCCESSFUL")
+
+
+def test_task_enqueued_is_sent_for_an_eager_job_that_fails(sent_signals, settings):
+    settings.LEASEQUEUE = tasks.SETTINGS | {"IMMEDIATE": "eager"}
+    with pytest.raises(ValueError):
+        tasks.fail.enqueue()
+    assert [name for name, *_ in sent_signals] == ["enqueued", "started", "finished"]
+
+
 def test_django_tasks_logging(caplog):
     caplog.set_level("DEBUG", PACKAGE)
     good, bad = tasks.answer.enqueue(), tasks.fail.enqueue()
