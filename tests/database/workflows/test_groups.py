@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from django.db import connection, transaction
 
-from django_leasequeue import JobSpec
+from django_leasequeue import Group, JobSpec
 from django_leasequeue.db import timestamps
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
@@ -249,6 +249,11 @@ def test_query_counts():
     with capture_statements() as sent:
         check_groups(seen)
     assert len(sent) == 2
+
+
+def test_group_requires_a_label():
+    with pytest.raises(TypeError, match=r"^The label of a Group must be a str"):
+        Group(None)
 
 
 def test_waiting_for_own_group_is_rejected():
