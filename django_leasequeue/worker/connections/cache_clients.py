@@ -1,10 +1,14 @@
-"""Keep the clients of Django's caches and task backends from one job to the next."""
+"""Keep the clients of Django's caches and task backends from one job to the next.
+
+tests/crash/test_cache_servers.py has the rules that these clients must follow.
+"""
 
 import asyncio
 import threading
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from django.core.cache import caches
 from django.core.cache.backends.memcached import BaseMemcachedCache
@@ -34,17 +38,27 @@ _HANDLERS: list[Any] = list(filter(None, (caches, task_backends)))
 _SETTING_NAMES = ("default_timeout", "key_func", "key_prefix", "version")
 # On average, the end of a run inspects at most this many asyncio tasks.
 _MAX_INSPECTED_TASKS_PER_RUN = 50
+# No job starts with a Memcached connection that is older than this. Unlike Redis clients,
+# Memcached clients fail once the server has closed their socket, as in a restart. But with a
+# new connection for each job, a backlog would use up the machine's ports.
+_MAX_MEMCACHED_AGE_SECONDS = 1.0
+
+
+class _JobThread(threading.local):
+    # When this thread must next close its Memcached clients.
+    close_at = 0.0
 
 
 class _OtherThread(threading.local):
     def __init__(self) -> None:
         self.clients: dict[_ClientKey, Any] = {}
-        self.acquired_at: dict[_ClientKey, float] = {}
         # The run that has last used each client, and that run's settings at the time.
         self.last_uses: dict[_ClientKey, tuple[BorrowedClients, dict[str, Any]]] = {}
 
 
-_other_thread = _OtherThread()
+_job_thread, _other_thread = _JobThread(), _OtherThread()
+# The time at which each Memcached client of a ClientPool becomes too old.
+_expiry_times = WeakKeyDictionary[BaseMemcachedCache, float]()
 # The settings that a new client has.
 _default_settings: dict[_ClientKey, dict[str, Any]] = {}
 
@@ -61,14 +75,28 @@ def share_cache_and_backend_clients() -> None:
         add_lazy_connections(handler)
 
 
-def close_memcached_clients() -> None:
-    """Close this thread's Memcached clients, as Django does after a request.
+def close_old_memcached_connections() -> None:
+    """Close this thread's Memcached clients, if their connections may be too old for a job.
 
-    Unlike Redis clients, they would fail a job if the server has closed their idle socket.
+    The clients stay in use, as after a request, and so remember which servers are down.
     """
+    if (now := clock.now()) < _job_thread.close_at:
+        return
+    _job_thread.close_at = now + _MAX_MEMCACHED_AGE_SECONDS
     for client in get_used_connections(caches):
         if isinstance(client, BaseMemcachedCache):
             _close(client)
+
+
+def _close_if_expired(client: Any, at: float) -> bool:
+    """Close a pool's client if it is too old for a run that starts `at`. Return whether it is.
+
+    The caller must discard such a client: even after close(), pylibmc keeps its sockets.
+    """
+    is_expired = isinstance(client, BaseMemcachedCache) and _expiry_times[client] < at
+    if is_expired:
+        _close(client)
+    return is_expired
 
 
 def _close(client: Any) -> None:
@@ -91,9 +119,14 @@ class ClientPool:
     def acquire(self, key: _ClientKey) -> Any:
         """Return an idle or new client."""
         with suppress(LookupError):
-            return self._idle[key].pop()
+            while True:
+                client = self._idle[key].pop()
+                if not _close_if_expired(client, clock.now()):
+                    return client
         handler, alias, _ = key
         client = handler.create_connection(alias)
+        if isinstance(client, BaseMemcachedCache):
+            _expiry_times[client] = clock.now() + _MAX_MEMCACHED_AGE_SECONDS
         _default_settings[key] = _get_settings(client)
         return client
 
@@ -111,12 +144,7 @@ class ClientPool:
         self._ended_runs.clear()
         for run in finished:
             for key, client in run.detach().items():
-                if isinstance(client, BaseMemcachedCache):
-                    # Discard the client: even after close(), pylibmc keeps its sockets,
-                    # and pymemcache avoids a server that was down.
-                    _close(client)
-                else:
-                    self._idle.setdefault(key, []).append(client)
+                self._idle.setdefault(key, []).append(client)
 
 
 class BorrowedClients:
@@ -130,6 +158,7 @@ class BorrowedClients:
     def __init__(self, job: ClaimedJob, pool: ClientPool) -> None:
         self.job, self._pool = job, pool
         self._began_at = clock.now()
+        self._keys: dict[tuple[Any, str], _ClientKey] = {}
         self._clients: dict[_ClientKey, Any] = {}
         self._final_settings: dict[_ClientKey, dict[str, Any]] = {}
         #: The threads that use the borrowed clients.
@@ -152,7 +181,10 @@ class BorrowedClients:
         return clients
 
     def _get(self, handler: Any, alias: str) -> Any:
-        key = handler, alias, repr(handler.settings[alias])
+        if (key := self._keys.get((handler, alias))) is None:
+            # A run keeps its first key, because a backend may change its own settings.
+            key = handler, alias, repr(handler.settings[alias])
+            key = self._keys.setdefault((handler, alias), key)
         if threading.get_ident() not in self.thread_ids:
             return self._get_for_other_thread(key)
         if key not in self._clients:
@@ -163,13 +195,8 @@ class BorrowedClients:
 
     def _get_for_other_thread(self, key: _ClientKey) -> Any:
         thread, client = _other_thread, _other_thread.clients.get(key)
-        is_memcached = isinstance(client, BaseMemcachedCache)
-        if is_memcached and thread.acquired_at[key] < self._began_at:
-            _close(client)
-            client = None
-        if client is None:
+        if client is None or _close_if_expired(client, self._began_at):
             client = thread.clients[key] = self._pool.acquire(key)
-            thread.acquired_at[key] = clock.now()
         settings = self._get_run_settings(key)
         # Copying on every use would undo a change that the run has made in this thread.
         if thread.last_uses.get(key) != (self, settings):

@@ -6,7 +6,6 @@ import operator
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -19,6 +18,7 @@ from django_leasequeue import Snooze
 from django_leasequeue.models import Job
 from django_leasequeue.signals import job_started
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.connections import cache_clients
 from django_leasequeue.worker.connections.connection_threads import AsyncTaskConnections
 from django_leasequeue.worker.run import unfinished_work
 from tests.support.executor import ExecutorHarness
@@ -42,27 +42,9 @@ class CountingCache(LocMemCache):
         return self.number
 
 
-class MemcachedClient:
-    """Like the real clients, this one fails on a socket that is older than the server."""
-
-    restarts = 0
-
-    def __init__(self, servers):
-        self.connected_to = None
-
-    def get(self, key, default):
-        if self.connected_to not in (None, self.restarts):
-            raise ConnectionResetError
-        self.connected_to = self.restarts
-
-    def disconnect_all(self):
-        self.connected_to = None
-
-
 class Memcached(BaseMemcachedCache):
     def __init__(self, server, params):
-        library = SimpleNamespace(Client=MemcachedClient)
-        super().__init__(server, params, library, KeyError)
+        super().__init__(server, params, Mock(), KeyError)
 
 
 COUNTING = {"BACKEND": f"{__name__}.CountingCache"}
@@ -272,25 +254,11 @@ def test_callback_that_outlives_its_run_keeps_the_prefix(run):
     assert seen == ["acme:1:key", "zeta:1:key"]
 
 
-@pytest.mark.parametrize("place", ["plain task", "async task", "other thread"])
-def test_job_succeeds_after_memcached_has_restarted(in_thread, settings, place):
-    async def read():
-        await (cache.aget("key") if place == "async task" else in_thread(read_cache))
-
-    settings.CACHES = {"default": {"BACKEND": f"{__name__}.Memcached"}}
-    # A plain task's thread gets its clients when it starts.
-    working = ExecutorHarness()
-    try:
-        with temporary_task(read_cache if place == "plain task" else read) as task:
-            for _ in range(2):
-                task.dispatch()
-                assert working.wait_for_outcome(*working.start_all()) == "succeeded"
-                MemcachedClient.restarts += 1
-    finally:
-        working.executor.close(DEADLINE, 0)
-
-
-def test_simultaneous_runs_share_a_threads_memcached_client(run, in_thread, settings):
+def test_simultaneous_runs_share_a_threads_memcached_client(
+    run, in_thread, settings, monkeypatch
+):
+    # A client's age counts from the start of a run, so it doesn't expire during the run.
+    monkeypatch.setattr(cache_clients, "_MAX_MEMCACHED_AGE_SECONDS", 0)
     clients, barrier = set(), asyncio.Barrier(3)
 
     async def task():
