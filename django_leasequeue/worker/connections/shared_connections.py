@@ -26,6 +26,8 @@ from django_leasequeue.private_api.connections import (
 )
 from django_leasequeue.worker.connections.job_connections import (
     close_connections_outside_atomic,
+)
+from django_leasequeue.worker.connections.thread_connections import (
     stop_tracking_thread_connections,
 )
 from django_leasequeue.worker.liveness import StallDetectionPause

@@ -36,6 +36,9 @@ from django_leasequeue.worker.connections.cancel_requests import (
     identify_session,
     tag_statement,
 )
+from django_leasequeue.worker.connections.thread_connections import (
+    get_cached_connections,
+)
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.threads import create_thread
@@ -137,7 +140,8 @@ class StatementCanceller:
             self._register_connection, thread_connections
         )
         try:
-            for connection in connections.all(initialized_only=True):
+            cached = get_cached_connections()
+            for connection in cached or connections.all(initialized_only=True):
                 if connection.connection is not None:
                     self._register_connection(thread_connections, connection)
             yield

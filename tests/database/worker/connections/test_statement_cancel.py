@@ -129,6 +129,19 @@ def test_cancel_on_already_open_connection_of_another_alias(limit):
         assert_times_out(connect_and_run, limit, slow)
 
 
+def test_queries_of_an_async_task_do_not_search_all_aliases():
+    async def task():
+        await Effect.objects.aexists()
+        with mock.patch.object(connections, "all", wraps=connections.all) as search:
+            for _ in range(20):
+                await Effect.objects.aexists()
+        searches.append(search.call_count)
+
+    searches = []
+    arun(task)
+    assert searches == [0]
+
+
 @skip_with_psycopg2
 def test_cancel_with_exhausted_connection_pool(limit, slow_statement):
     if connection.vendor != "postgresql":
