@@ -35,6 +35,11 @@ def get_pools_by_alias() -> dict[str, Any]:
     return {} if backend is None else backend._connection_pools
 
 
+def get_pool_thread_prefixes() -> list[str]:
+    """Return the prefixes of the names of the threads that Django's connection pools start."""
+    return [f"{pool.name}-" for pool in list(get_pools_by_alias().values())]
+
+
 def configure_session(connection: Any, driver: Any) -> None:
     """Set the session's time zone and role, as Django does when its pool opens a connection."""
     connection._configure_connection(driver)

@@ -1,11 +1,15 @@
 """cancel(terminate=True) of `async def` jobs, with real workers."""
 
+import json
+
 import pytest
+from django.db import connection
 
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import Status, StepKind
 from tests.crash.test_terminate import get_release_reasons, wait_for_status
 from tests.models import Effect
+from tests.settings import USES_PSYCOPG2
 from tests.support.job_rows import row
 from tests.support.processes import is_alive
 from tests.support.tasks import terminated_async_tasks as tasks
@@ -106,6 +110,21 @@ def test_jobs_that_stop_when_cancelled_keep_their_process(worker, announcement):
     assert "is restarting" not in process.output
     tasks.open_gate.dispatch()
     assert_ends_after_one_run(neighbour, Status.SUCCEEDED)
+
+
+@pytest.mark.server
+@pytest.mark.skipif(
+    connection.vendor != "postgresql" or USES_PSYCOPG2,
+    reason="Requires PostgreSQL's connection pool",
+)
+def test_job_that_opened_the_pool_keeps_its_process(worker_process, announcement):
+    job = tasks.call.dispatch("query_and_clean_up", announcement.path).job
+    env = {"LEASEQUEUE_TEST_OPTIONS": json.dumps({"pool": True})}
+    process = worker_process(settings=tasks.SETTINGS, env=env)
+    announcement.wait()
+    terminate([job])
+    assert_ends_after_one_run(job, Status.CANCELLED)
+    assert "is restarting" not in process.output
 
 
 def test_jobs_whose_work_goes_on_end_with_their_process(worker, announcement):

@@ -11,6 +11,7 @@ from contextlib import suppress
 from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Outcome, Succeeded
+from django_leasequeue.private_api.postgresql import get_pool_thread_prefixes
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.interruption.programs import has_running_programs
 from django_leasequeue.worker.interruption.timeout import TIMEOUT_GRACE_SECONDS
@@ -94,12 +95,14 @@ async def wait_for_leftovers(
 
 
 def _has_leftovers(job: ClaimedJob) -> bool:
+    # A run's first query may have opened a connection pool, whose threads serve all runs.
+    shared_prefixes = (*_WORKER_THREAD_PREFIXES, *get_pool_thread_prefixes())
     return (
         job in get_jobs_with_unfinished_work()
         or any(
             get_owner(thread) is job
             for thread in threading.enumerate()
-            if not thread.name.startswith(_WORKER_THREAD_PREFIXES)
+            if not thread.name.startswith(shared_prefixes)
         )
         or (job.has_programs and has_running_programs(job))
     )

@@ -55,6 +55,11 @@ async def clean_up(context, path):
         await sync_to_async(record_cleanup)(context)
 
 
+async def query_and_clean_up(context, path):
+    await Effect.objects.aexists()
+    await clean_up(context, path)
+
+
 async def catch_and_return(context, path):
     with contextlib.suppress(asyncio.CancelledError):
         await clean_up(context, path)
