@@ -114,12 +114,15 @@ def format_argument(action: argparse.Action) -> str:
 
 def list_arguments(parser: argparse.ArgumentParser) -> dict[str, str]:
     """Map each argument's `dest` to its list item, except for those of every command."""
-    standard = {action.dest for action in BaseCommand().create_parser("", "")._actions}
+    standard = {
+        "--database",
+        *BaseCommand().create_parser("", "")._option_string_actions,
+    }
     return {
         action.dest: f"- {format_argument(action)}: "
         + as_markdown((action.help or "") % vars(action))
         for action in parser._actions
-        if action.dest not in {*standard, "database"}
+        if standard.isdisjoint(action.option_strings)
         and not isinstance(action, argparse._SubParsersAction)
     }
 

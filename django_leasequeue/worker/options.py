@@ -79,6 +79,9 @@ class WorkerOptions:
     suspects: str = "leave"
     # The id of a single job to run regardless of its queue, or None to serve the queues.
     job: int | None = None
+    # Whether a child imports the URLconf. An older supervisor doesn't pass it, and may
+    # have been started with --skip-checks.
+    import_urlconf: bool = False
     # Whether to restart when the code changes.
     reload: bool = False
     verbosity: int = 1

@@ -25,6 +25,12 @@ def test_child_of_an_older_supervisor_counts_from_its_own_start():
     assert child.chores_due_at <= before <= child.started_at
 
 
+def test_child_of_an_older_supervisor_imports_no_urlconf():
+    values = json.loads(options(import_urlconf=True).to_json())
+    del values["import_urlconf"]
+    assert not WorkerOptions.from_json(json.dumps(values)).import_urlconf
+
+
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [

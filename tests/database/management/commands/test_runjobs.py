@@ -148,6 +148,26 @@ def test_invalid_options_are_rejected(arguments, message):
     assert caught.value.returncode == (2 if "--job=1" in arguments else 1)
 
 
+@pytest.mark.parametrize(
+    ("arguments", "keywords", "runs_checks", "imports_urlconf"),
+    [
+        ([], {}, False, True),
+        ([], {"skip_checks": False}, True, True),
+        ([], {"skip_checks": True}, False, False),
+        (["--skip-checks"], {}, False, False),
+    ],
+)
+def test_only_explicit_skip_checks_skips_the_urlconf(
+    arguments, keywords, runs_checks, imports_urlconf
+):
+    checks, built = [], []
+    command = runjobs.Command()
+    command.check = lambda **kwargs: checks.append(kwargs)
+    command.handle = lambda **kwargs: built.append(runjobs.build_worker_options(kwargs))
+    call_command(command, *arguments, **keywords)
+    assert (bool(checks), built[0].import_urlconf) == (runs_checks, imports_urlconf)
+
+
 @every_database
 def test_exclude_is_repeatable_and_typo_is_logged(drain_in_process, caplog):
     jobs = [JobFactory(queue=name) for name in ("video", "mail")]
