@@ -46,6 +46,7 @@ from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
 from django_leasequeue.testing.context import InlineContext
 from django_leasequeue.testing.isolation import call_in_isolated_context
+from django_leasequeue.testing.stop_signals import reraise_signal_exceptions
 from django_leasequeue.testing.transactions import (
     repair_broken_transactions,
     simulate_commit,
@@ -232,6 +233,7 @@ class InlineWorker:
             raise AssertionError(f"Job {pk} is not pending, so it can't be run.")
         return job
 
+    @reraise_signal_exceptions()
     @install_patches_for_test()
     def run(self, job: ClaimedJob) -> Outcome | None:
         """Run a claimed job, store its outcome and call its callbacks.

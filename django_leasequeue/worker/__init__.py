@@ -41,11 +41,12 @@ def run_immediately(job_id: int, using: str) -> str | None:
     example because a transaction is still open.
     """
     from django_leasequeue.models import Job
+    from django_leasequeue.worker import in_process
 
     if db.in_transaction(django.db.connections[using]):
         return None
     if Job.objects.using(using).due().filter(pk=job_id).exists():
         # A worker may have claimed the job first.
         with contextlib.suppress(JobNotRunnable):
-            return run_job(job_id, using=using)
+            return in_process.run_single_job(job_id, using, resend_signals=True)
     return None

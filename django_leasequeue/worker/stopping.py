@@ -136,6 +136,8 @@ class StopState:
         self.can_be_replaced = True
         self._wake_callback = wake
         self.received_sigterm = False
+        # The signals that create_stop_signal_handler() has acted on.
+        self.received_signals: list[signal.Signals] = []
 
     def request(self, level: StopLevel, reason: str) -> None:
         """Raise the stop level to `level`. A lower or equal level has no effect."""
@@ -188,18 +190,25 @@ class StopState:
 
 def create_stop_signal_handler(stop: StopState) -> Callable[[signal.Signals], None]:
     """Return a signal handler: the first signal stops gracefully, the second immediately."""
-    was_signalled = False
 
     def handle(number: signal.Signals) -> None:
-        nonlocal was_signalled
+        if number == signal.SIGTERM and _ignores_further_sigterms(stop):
+            return
         # The sender of a first signal can't know that the worker's time has just run out.
-        is_urgent = was_signalled or (stop.is_requested and stop.reason != TIME_IS_UP)
-        was_signalled = True
+        is_urgent = bool(stop.received_signals) or (
+            stop.is_requested and stop.reason != TIME_IS_UP
+        )
+        stop.received_signals.append(number)
         stop.received_sigterm |= number == signal.SIGTERM
         level = StopLevel.IMMEDIATE if is_urgent else StopLevel.GRACEFUL
         stop.request(level, number.name)
 
     return handle
+
+
+def _ignores_further_sigterms(stop: StopState) -> bool:
+    # Heroku, which sets DYNO, may send several SIGTERMs for one shutdown.
+    return stop.received_sigterm and "DYNO" in os.environ
 
 
 # Seconds that a process gets to exit after the shutdown timeout or an immediate stop.
@@ -220,7 +229,7 @@ def describe_graceful_stop(stop: StopState, running: int, seconds: float) -> str
     if stop.level is not StopLevel.GRACEFUL or not running:
         return ""
     jobs = "1 running job has" if running == 1 else f"{running} running jobs have"
-    if stop.reason == TIME_IS_UP:
+    if stop.reason == TIME_IS_UP or _ignores_further_sigterms(stop):
         return f"{jobs} {seconds:g} s to finish." if seconds < inf else ""
     second = "Ctrl-C" if stop.reason == "SIGINT" else "signal"
     return (

@@ -212,6 +212,19 @@ def test_second_signal_releases_jobs_immediately(worker, announcement, task, mod
     assert_released(job)
 
 
+def test_repeated_sigterm_on_heroku_lets_job_finish(worker_process, announcement):
+    job = tasks.announce_then_wait.dispatch(announcement.path).job
+    process = worker_process(LONG_SHUTDOWN_TIMEOUT, env={"DYNO": "worker.1"})
+    announcement.wait()
+    os.killpg(process.pid, signal.SIGTERM)
+    process.wait_for("The worker is stopping: SIGTERM.")
+    os.killpg(process.pid, signal.SIGTERM)
+    announcement.release()
+    assert process.wait() == 0
+    assert row(job)["status"] == Status.SUCCEEDED
+    assert process.output.count("The worker is stopping") == 1
+
+
 def test_job_holding_the_gil_cannot_block_shutdown(worker, announcement):
     job = worker_tasks.hold_gil.dispatch(announcement.path).job
     process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=1")

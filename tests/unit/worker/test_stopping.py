@@ -51,6 +51,19 @@ def test_first_signal_stops_gracefully_and_second_immediately(stop, number):
     assert signal.getsignal(number) is previous_handler
 
 
+@pytest.mark.parametrize("second", STOP_SIGNALS)
+@pytest.mark.parametrize("first", [signal.SIGTERM, signal.SIGINT])
+def test_heroku_ignores_only_a_repeated_sigterm(stop, monkeypatch, first, second):
+    monkeypatch.setenv("DYNO", "worker.1")
+    with handle_stop_signals(create_stop_signal_handler(stop)):
+        signal.raise_signal(first)
+        offers_second_signal = "A second" in describe_graceful_stop(stop, 1, 25)
+        signal.raise_signal(second)
+    is_repeat = first == second == signal.SIGTERM
+    assert stop.level is (StopLevel.GRACEFUL if is_repeat else StopLevel.IMMEDIATE)
+    assert offers_second_signal is (first == signal.SIGINT)
+
+
 def test_signal_handlers_are_unchanged_outside_the_main_thread(stop):
     handlers = [signal.getsignal(number) for number in STOP_SIGNALS]
     inside = threading.Event()
