@@ -15,6 +15,11 @@ from django_leasequeue.models import Job
 
 # Pgpool-II picks a random server for each session's reads.
 _SAMPLE_SIZE = 10
+# Aurora's readers share the writer's storage, so pg_stat_replication doesn't list them.
+_MAY_HAVE_STANDBY_SQL = (
+    "SELECT 1 FROM pg_stat_replication "
+    "UNION ALL SELECT 1 FROM pg_proc WHERE proname = 'aurora_version'"
+)
 
 
 def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
@@ -25,7 +30,7 @@ def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
     if connection.alias != router.db_for_write(Job) and not routing.has_queue_router():
         return  # The alias may be meant for replicas.
     with suppress(Error, connection.Database.Error):
-        if not fetch_rows(connection, "SELECT 1 FROM pg_stat_replication"):
+        if not fetch_rows(connection, _MAY_HAVE_STANDBY_SQL):
             return
         # Without Pgpool-II, this raises an error, which the server logs.
         fetch_rows(connection, "SHOW pool_version")

@@ -240,7 +240,6 @@ def reporting_version(version):
         ("8.0.11-TiDB-v8.5.6", "TiDB"),
         ("8.0.31 Dolt", "Dolt"),
         ("5.7.32 SingleStoreDB source distribution", "SingleStore"),
-        ("CockroachDB CCL v25.2.0 (x86_64-pc-linux-gnu)", "CockroachDB"),
     ],
 )
 def test_e121_server_without_row_locks(version, name):
@@ -248,6 +247,39 @@ def test_e121_server_without_row_locks(version, name):
         [error] = run_server_checks()
     assert message_ids([error]) == ["E121"]
     assert f"'default' is {name}, which speaks" in error.msg
+    assert "lacks its row locks" in error.msg
+
+
+@requires_row_locks
+def test_e121_server_without_snapshots():
+    with reporting_version("CockroachDB CCL v25.2.0 (x86_64-pc-linux-gnu)"):
+        [error] = run_server_checks()
+    assert message_ids([error]) == ["E121"]
+    assert "is CockroachDB" in error.msg
+    assert "lacks its snapshots and LISTEN" in error.msg
+
+
+YUGABYTE_VERSION = "PostgreSQL 15.12-YB-2025.2.6.0-b0 on x86_64-pc-linux-gnu"
+
+
+@requires_row_locks
+def test_w134_yugabyte_gets_the_other_checks_too():
+    features = connection.features
+    with (
+        reporting_version(YUGABYTE_VERSION),
+        mock.patch.object(features, "has_select_for_update_skip_locked", False),
+    ):
+        assert message_ids(run_server_checks()) == ["W134", "W108"]
+
+
+@requires_row_locks
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.parametrize("silenced", [[], ["leasequeue.W134"]])
+def test_runjobs_warns_of_yugabyte_and_starts(settings, caplog, silenced):
+    settings.SILENCED_SYSTEM_CHECKS = silenced
+    with reporting_version(YUGABYTE_VERSION):
+        call_command("runjobs", "--in-process", "--drain")
+    assert ("is YugabyteDB" in caplog.text) is not bool(silenced)
 
 
 @requires_row_locks

@@ -41,6 +41,15 @@ def test_one_session_on_a_standby_is_enough_for_a_warning(sessions):
         assert has_warning()
 
 
+def test_aurora_may_have_readers_that_do_not_stream(sessions):
+    with (
+        imitating("pg_stat_replication", "(SELECT LIMIT 0) AS nothing"),
+        imitating("aurora_version", "version"),
+        imitating(*PGPOOL),
+    ):
+        assert has_warning()
+
+
 def test_alias_that_holds_no_jobs_may_read_a_standby(sessions, settings):
     settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda model: "other")]
     with imitating(*STANDBY), imitating(*PGPOOL):
