@@ -31,7 +31,7 @@ from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
 from django_leasequeue.worker.chores.chore import BackgroundChore
 from django_leasequeue.worker.connections.cache_clients import (
-    close_old_memcached_connections,
+    close_memcached_clients,
     share_cache_and_backend_clients,
 )
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
@@ -141,8 +141,8 @@ class Scheduler(BackgroundChore):
         super().run_until_stopped()
 
     def _check(self) -> None:
-        close_old_memcached_connections()
         self.run_in(self.run_once())
+        close_memcached_clients()
 
     def run_once(self) -> float:
         """Sync the schedules declared in code, and create the jobs that are due.

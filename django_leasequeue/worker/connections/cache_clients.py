@@ -4,6 +4,7 @@ tests/crash/test_cache_servers.py has the rules that these clients must follow.
 """
 
 import asyncio
+import math
 import threading
 from contextlib import suppress
 from functools import partial
@@ -75,17 +76,21 @@ def share_cache_and_backend_clients() -> None:
         add_lazy_connections(handler)
 
 
-def close_old_memcached_connections() -> None:
-    """Close this thread's Memcached clients, if their connections may be too old for a job.
+def close_memcached_clients() -> None:
+    """Close this thread's Memcached clients, as Django does after a request.
 
-    The clients stay in use, as after a request, and so remember which servers are down.
+    The clients stay in use, and so remember which of their servers are down.
     """
-    if (now := clock.now()) < _job_thread.close_at:
-        return
-    _job_thread.close_at = now + _MAX_MEMCACHED_AGE_SECONDS
     for client in get_used_connections(caches):
         if isinstance(client, BaseMemcachedCache):
             _close(client)
+
+
+def close_old_memcached_clients() -> None:
+    """Close this thread's Memcached clients, if their connections may be too old for a job."""
+    if (now := clock.now()) >= _job_thread.close_at:
+        _job_thread.close_at = now + _MAX_MEMCACHED_AGE_SECONDS
+        close_memcached_clients()
 
 
 def _close_if_expired(client: Any, at: float) -> bool:
@@ -145,6 +150,12 @@ class ClientPool:
         for run in finished:
             for key, client in run.detach().items():
                 self._idle.setdefault(key, []).append(client)
+
+    def close(self) -> None:
+        """Close the idle Memcached clients."""
+        for clients in self._idle.values():
+            for client in clients:
+                _close_if_expired(client, math.inf)
 
 
 class BorrowedClients:

@@ -22,7 +22,7 @@ from django_leasequeue.worker.connections import cache_clients
 from django_leasequeue.worker.connections.connection_threads import AsyncTaskConnections
 from django_leasequeue.worker.run import unfinished_work
 from tests.support.executor import ExecutorHarness
-from tests.support.helpers import DEADLINE
+from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import temporary_task
 from tests.support.tasks_framework import task_backends
 
@@ -269,6 +269,27 @@ def test_simultaneous_runs_share_a_threads_memcached_client(
     settings.CACHES = {"default": {"BACKEND": f"{__name__}.Memcached"}}
     assert run(task, count=3) == "succeeded"
     assert len(clients) == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_memcached_client_is_closed_when_the_worker_stops(settings, is_async):
+    def task():
+        cache.close = close
+
+    async def atask():
+        task()
+
+    close = Mock()
+    settings.CACHES = {"default": {"BACKEND": f"{__name__}.Memcached"}}
+    working = ExecutorHarness()
+    try:
+        with temporary_task(atask if is_async else task) as registered:
+            registered.dispatch()
+            assert working.wait_for_outcome(*working.start_all()) == "succeeded"
+        close.assert_not_called()
+    finally:
+        working.executor.close(DEADLINE, 0)
+    eventually(lambda: close.called)
 
 
 def test_busy_event_loop_is_not_searched_after_every_run(run, next_client, monkeypatch):
