@@ -17,7 +17,7 @@ from unittest import mock
 import pytest
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import CommandError, call_command
+from django.core.management import BaseCommand, CommandError, call_command
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone
@@ -166,6 +166,12 @@ def test_only_explicit_skip_checks_skips_the_urlconf(
     command.handle = lambda **kwargs: built.append(runjobs.build_worker_options(kwargs))
     call_command(command, *arguments, **keywords)
     assert (bool(checks), built[0].import_urlconf) == (runs_checks, imports_urlconf)
+
+
+def test_another_command_can_borrow_the_arguments():
+    parser = BaseCommand().create_parser("manage.py", "wrapper")
+    runjobs.Command().add_arguments(parser)
+    assert parser.parse_args(["--skip-checks", "--drain"]).skip_checks
 
 
 @every_database
