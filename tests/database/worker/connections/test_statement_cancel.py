@@ -129,7 +129,7 @@ def test_cancel_on_already_open_connection_of_another_alias(limit):
         assert_times_out(connect_and_run, limit, slow)
 
 
-def test_queries_of_an_async_task_do_not_search_all_aliases():
+def test_queries_of_an_async_task_do_not_search_all_aliases(limit):
     async def task():
         await Effect.objects.aexists()
         with mock.patch.object(connections, "all", wraps=connections.all) as search:
@@ -138,7 +138,7 @@ def test_queries_of_an_async_task_do_not_search_all_aliases():
         searches.append(search.call_count)
 
     searches = []
-    arun(task)
+    run_plain(task, limit, run_function=arun)
     assert searches == [0]
 
 
