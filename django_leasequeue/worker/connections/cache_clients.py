@@ -47,7 +47,7 @@ _MAX_MEMCACHED_AGE_SECONDS = 1.0
 
 class _JobThread(threading.local):
     # When this thread must next close its Memcached clients.
-    close_at = 0.0
+    next_close_time = 0.0
 
 
 class _OtherThread(threading.local):
@@ -88,8 +88,8 @@ def close_memcached_clients() -> None:
 
 def close_old_memcached_clients() -> None:
     """Close this thread's Memcached clients, if their connections may be too old for a job."""
-    if (now := clock.now()) >= _job_thread.close_at:
-        _job_thread.close_at = now + _MAX_MEMCACHED_AGE_SECONDS
+    if (now := clock.now()) >= _job_thread.next_close_time:
+        _job_thread.next_close_time = now + _MAX_MEMCACHED_AGE_SECONDS
         close_memcached_clients()
 
 
