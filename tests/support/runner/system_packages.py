@@ -54,16 +54,8 @@ class Interpreter:
 
 def ensure_server(name, *, install=True):
     """Return the Program for a server name, installing it if needed, or raise ServerMissing."""
-    try:
-        return server_programs.find(name)
-    except ServerMissing as missing:
-        if not install:
-            raise
-        try:
-            _install_server(name)
-        except CannotInstall as error:
-            raise ServerMissing(f"{missing}; {error}") from None
-    return server_programs.find(name)
+    find = partial(server_programs.find, name)
+    return _find_or_install(find, partial(_install_server, name), install)
 
 
 def ensure_pgbouncer(*, install=True):
@@ -85,13 +77,18 @@ def ensure_cache_server(name, *, install=True):
 
 
 def _ensure_package(find, package, purpose, install):
+    installer = partial(bootstrap.apt_install, [package], purpose)
+    return _find_or_install(find, installer, install)
+
+
+def _find_or_install(find, installer, may_install):
     try:
         return find()
     except ServerMissing as missing:
-        if not install:
+        if not may_install:
             raise
         try:
-            bootstrap.apt_install([package], purpose)
+            installer()
         except CannotInstall as error:
             raise ServerMissing(f"{missing}; {error}") from None
     return find()
@@ -129,17 +126,10 @@ def ensure_galera(*, install=True):
 
 def ensure_sqlite(series, *, install=True):
     """Return the path of a SQLite library, installing it if needed, or raise ServerMissing."""
-    try:
-        return server_programs.find_sqlite(series)
-    except ServerMissing as missing:
-        if not install:
-            raise
-        directory = server_programs.install_dir(f"sqlite-{series}")
-        try:
-            install_from_conda(f"sqlite={series}", directory)
-        except CannotInstall as error:
-            raise ServerMissing(f"{missing}; {error}") from None
-    return server_programs.find_sqlite(series)
+    find = partial(server_programs.find_sqlite, series)
+    directory = server_programs.install_dir(f"sqlite-{series}")
+    installer = partial(install_from_conda, f"sqlite={series}", directory)
+    return _find_or_install(find, installer, install)
 
 
 def ensure_promtool(*, install=True):
