@@ -94,7 +94,7 @@ def close_old_memcached_clients() -> None:
 
 
 def _close_if_expired(client: Any, at: float) -> bool:
-    """Close a pool's client if it is too old for a run that starts `at`. Return whether it is.
+    """Close a pool's Memcached client that expires before `at`. Return whether it was closed.
 
     The caller must discard such a client: even after close(), pylibmc keeps its sockets.
     """
