@@ -6,7 +6,7 @@ This module defines the options and validates them. The other modules enforce th
 - slots.py tracks the running jobs of each concurrency key, and wakes waiting jobs.
 - window.py implements the sliding window of a rate limit.
 - waiting_lines.py keeps the waiting lines for jobs with a rate limit or several concurrency
-  keys.
+  keys. line_rows.py stores each line, and line_entries.py reads the jobs in it.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency.line_entries import iter_next_job_ids
 from django_leasequeue.concurrency.rivals import RivalFinder, SortKey
 from django_leasequeue.concurrency.slots import (
     SlotHolder,
@@ -23,7 +24,6 @@ from django_leasequeue.concurrency.slots import (
 )
 from django_leasequeue.concurrency.waiting_lines import (
     LockedWaitingLines,
-    iter_next_job_ids,
     request_wake_for_freed_slots,
 )
 from django_leasequeue.db.claim_order import CLAIM_ORDER, claim_sort_key

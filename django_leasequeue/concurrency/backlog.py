@@ -21,7 +21,11 @@ from django.db.models import (
 )
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import parse_limits, slots, waiting_lines
+from django_leasequeue.concurrency import (
+    line_entries,
+    parse_limits,
+    slots,
+)
 from django_leasequeue.concurrency.window import (
     RateWindow,
     datetime_to_micros,
@@ -126,7 +130,7 @@ def _iter_candidates(rows: QuerySet[Job], job: Job) -> Iterator[QuerySet[Model, 
     # A job may wait in the line of any of its limits. Its entry outlasts a cancel or a change.
     entries = db.force_index(
         slots.waiting_jobs_queryset(rows), db.WAITING_JOB_INDEX_NAME
-    ).order_by(*waiting_lines.WAITING_JOB_ORDERING)
+    ).order_by(*line_entries.WAITING_JOB_ORDERING)
     entry_job = rows.filter(pk=OuterRef("job")).order_by()
     entry_columns = [Subquery(entry_job.values_list(column)) for column in columns]
     for limit in sorted(parse_limits(job.limits), key=lambda limit: not limit.per):

@@ -29,13 +29,11 @@ line.
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from datetime import datetime
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from django.db import connections
 from django.db.models import Q, QuerySet
@@ -43,12 +41,24 @@ from django.db.models import Q, QuerySet
 from django_leasequeue import db
 from django_leasequeue.concurrency import (
     Limit,
-    get_waiting_line_id,
+    line_entries,
     parse_limits,
     slots,
 )
+from django_leasequeue.concurrency.line_entries import (
+    KEEPS_TURN,
+    WaitingJobEntry,
+    iter_first_entries_per_queue,
+    read_entries,
+)
+from django_leasequeue.concurrency.line_rows import (
+    USED_AT_PRECISION_MICROS,
+    MissingWaitingLinesError,
+    Reservation,
+    WaitingLineState,
+    insert_lines,
+)
 from django_leasequeue.concurrency.slots import (
-    RETRY_SECONDS,
     waiting_lines_queryset,
 )
 from django_leasequeue.concurrency.window import (
@@ -58,7 +68,7 @@ from django_leasequeue.concurrency.window import (
     micros_to_datetime,
 )
 from django_leasequeue.db.claim_order import claim_sort_key
-from django_leasequeue.fields import DATABASE_NOW, decode_json_column
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.utils.validation import MAX_INTEGER
 
@@ -66,9 +76,6 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
     from django_leasequeue.models.line import WaitingJob
 
-# Maximum number of jobs per queue that one limit unblocks ahead of time. Whenever one
-# of them starts, the next waiting job is unblocked.
-MAX_WOKEN_JOBS = 100
 # Maximum number of waiting lines that are checked at once merely because they are due.
 _WAITING_LINE_BATCH_SIZE = 20
 # Bounds, in microseconds, for how often to check whether a limit's waiting jobs can
@@ -76,120 +83,9 @@ _WAITING_LINE_BATCH_SIZE = 20
 # is cancelled, or if a worker dies before it reports that a job has ended. The longer
 # no job has started or been unblocked, the longer the interval.
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = MICROS_PER_SECOND, 30 * MICROS_PER_SECOND
-# How long to keep a limit's database row once it is unused: no jobs wait for it, and
-# its last job start is too old to count towards the rate.
-_EMPTY_LINE_RETENTION_MICROS = 3600 * MICROS_PER_SECOND
-_USED_AT_PRECISION_MICROS = 60 * MICROS_PER_SECOND
-# The `awaits` of an entry whose job keeps its turn. Released workers delete such entries.
-_KEEPS_TURN = 0
 # A kept turn leaves a limit unused, so it lasts for only a part of the job's wait so far.
 # That part eventually outlasts any run that the job waits for.
 _KEPT_TURN_FRACTION, _MIN_KEPT_TURN_MICROS = 0.25, 10 * MICROS_PER_SECOND
-# The order of the jobs in a waiting line.
-WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")
-
-
-class MissingWaitingLinesError(Exception):
-    """Raised if the WaitingLine rows for some rate or concurrency limits don't exist yet.
-
-    A claim can't always create them in its own transaction. The caller then creates them
-    with create_waiting_lines() and retries the claim.
-    """
-
-    def __init__(self, limits: list[Limit]) -> None:
-        self.limits = limits
-        super().__init__(limits)
-
-
-class _WaitingJobEntry(NamedTuple):
-    """A job's place in the line of jobs that wait for a limit, read from a WaitingJob row.
-
-    Entries are sorted by `rank` (the negated priority), then `due` time, then `job` id.
-    """
-
-    rank: int
-    due: int
-    job: int
-    limit: int
-    cost: int
-    awaits: int
-    pk: int
-
-
-class _Reservation(NamedTuple):
-    """The cost of a waiting job, for which other queues leave room from the time `since`."""
-
-    job: int
-    cost: int
-    queue: str
-    since: int
-
-
-@dataclass(slots=True)
-class _WaitingLineState:
-    """A WaitingLine row that this transaction has locked."""
-
-    pk: int
-    key: str
-    rate_period_seconds: float | None
-    # The rate limit's sliding window. None if the line belongs to a concurrency key.
-    rate_window: RateWindow | None
-    # The ids of the limits that all jobs in this line have.
-    shared_limit_ids: set[int]
-    has_waiting_jobs: bool
-    used_at: int
-    # The time of the next check. None if no job waits.
-    wake_at: int | None
-    reservation: _Reservation | None
-    needs_saving: bool = False
-    # Whether a job has started or moved to another line, so that the next must be woken.
-    has_advanced: bool = False
-    # The number of jobs that have stopped waiting for this limit during this
-    # transaction, because they now wait for another of their limits.
-    jobs_moved_to_other_lines: int = 0
-    # A cache of the line's first entries, keyed by queue and then by job id.
-    first_entries_by_queue: dict[str, dict[int, _WaitingJobEntry]] = field(
-        default_factory=dict
-    )
-
-    def check_by(self, time: int) -> None:
-        """Make sure that the line's next check is due no later than `time`."""
-        if self.wake_at is None or time < self.wake_at:
-            self.wake_at, self.needs_saving = time, True
-
-    def get_thresholds(
-        self, entries: list[_WaitingJobEntry], queue: str, now: int
-    ) -> list[int]:
-        """Return, for each of a queue's sorted entries, the usage below which its job may start.
-
-        The costs of the entries ahead and another queue's reservation count as used.
-        """
-        thresholds, total_cost, reservation = [], 0, self.reservation
-        if reservation and reservation.queue != queue and reservation.since <= now:
-            total_cost = reservation.cost
-        for entry in entries:
-            total_cost += entry.cost
-            thresholds.append(entry.limit - total_cost + 1)
-        return thresholds
-
-    def get_column_values(self) -> dict[str, object]:
-        """Return the values to store in the line's row."""
-        retention = (
-            round((self.rate_period_seconds or 0) * MICROS_PER_SECOND)
-            + _EMPTY_LINE_RETENTION_MICROS
-        )
-        # Round up, because an update is far cheaper if no indexed column changes.
-        kept_until = self.used_at + retention
-        kept_until += -kept_until % _USED_AT_PRECISION_MICROS
-        starts = self.rate_window.job_starts_to_save if self.rate_window else []
-        return {
-            "starts": json.dumps(starts, separators=(",", ":")),
-            "shared": json.dumps(sorted(self.shared_limit_ids), separators=(",", ":")),
-            "reservation": self.reservation and json.dumps(self.reservation),
-            "wake_at": self.wake_at and micros_to_datetime(self.wake_at),
-            "used_at": micros_to_datetime(self.used_at),
-            "kept_until": micros_to_datetime(kept_until),
-        }
 
 
 class LockedWaitingLines:
@@ -210,7 +106,7 @@ class LockedWaitingLines:
     ) -> None:
         self._job_queryset, self._count_used_slots = rows, slots_in_use
         self._statements = statements
-        self._locked_lines_by_id: dict[int, _WaitingLineState] = {}
+        self._locked_lines_by_id: dict[int, WaitingLineState] = {}
         self._now_micros = self._candidate_job_count = 0
         # The WaitingJob rows of the jobs being claimed, as {job id: {waiting line id: row id}}.
         self._entry_ids_by_job: defaultdict[int, dict[int, int]] = defaultdict(dict)
@@ -261,7 +157,7 @@ class LockedWaitingLines:
 
     def _create_lines(self, limits: dict[int, Limit]) -> list[db.LockedLineRow]:
         """Create and return those lines that are missing, or raise MissingWaitingLinesError."""
-        created = _insert_lines(self._statements, limits.values())
+        created = insert_lines(self._statements, limits.values())
         if created is None:
             existing = db.filter_by_ids(
                 waiting_lines_queryset(self._job_queryset), limits
@@ -287,11 +183,11 @@ class LockedWaitingLines:
                 )
             )
             reservation = (
-                _Reservation(*decode_json_column(row.reservation))
+                Reservation(*decode_json_column(row.reservation))
                 if row.reservation
                 else None
             )
-            self._locked_lines_by_id[row.id] = _WaitingLineState(
+            self._locked_lines_by_id[row.id] = WaitingLineState(
                 row.id,
                 row.key,
                 row.per,
@@ -336,7 +232,7 @@ class LockedWaitingLines:
             ahead = sorted(
                 entry for entry in front if entry[:3] < sort_key and entry.job != job.id
             )
-            own = _WaitingJobEntry(*sort_key, limit.limit, limit.cost, line.pk, pk=0)
+            own = WaitingJobEntry(*sort_key, limit.limit, limit.cost, line.pk, pk=0)
             thresholds = line.get_thresholds([*ahead, own], job.queue, self._now_micros)
             if self._count_startable_jobs(line, thresholds) <= len(ahead):
                 return limit
@@ -350,7 +246,7 @@ class LockedWaitingLines:
             if line.rate_window is not None:
                 line.rate_window.record_job_start(limit.cost)
                 line.needs_saving = True
-            elif self._now_micros - line.used_at >= _USED_AT_PRECISION_MICROS:
+            elif self._now_micros - line.used_at >= USED_AT_PRECISION_MICROS:
                 # A key's line needs saving just often enough to keep it from being pruned.
                 line.needs_saving = True
             line.used_at, line.has_advanced = self._now_micros, True
@@ -413,11 +309,11 @@ class LockedWaitingLines:
                 job=job.id,
                 limit=limit.limit,
                 cost=limit.cost,
-                awaits=_KEEPS_TURN if keeps_turn else awaited.pk,
+                awaits=KEEPS_TURN if keeps_turn else awaited.pk,
             )
             if keeps_turn or limit.cost > 1:
                 # Cache the entry, so that later jobs of this claim can't overtake the job.
-                self._get_first_entries(line, job.queue)[job.id] = _WaitingJobEntry(
+                self._get_first_entries(line, job.queue)[job.id] = WaitingJobEntry(
                     rank, due, job.id, limit.limit, limit.cost, entry.awaits, pk=0
                 )
             self._entries_to_create.append(entry)
@@ -433,7 +329,7 @@ class LockedWaitingLines:
         changes: dict[int, dict[str, object]] = {}
         if self._job_ids_to_block:
             self._entry_queryset.bulk_create(
-                self._entries_to_create, batch_size=MAX_WOKEN_JOBS
+                self._entries_to_create, batch_size=line_entries.MAX_WOKEN_JOBS
             )
             waiting = db.filter_by_ids(
                 self._job_queryset, self._job_ids_to_block, status=Status.PENDING
@@ -455,9 +351,9 @@ class LockedWaitingLines:
                 changes[line.pk] = line.get_column_values()
         self._statements.save_lines(changes)
 
-    def _check_line(self, line: _WaitingLineState) -> None:
+    def _check_line(self, line: WaitingLineState) -> None:
         """Unblock the line's jobs that may start, and set the time of its next check."""
-        fronts = list(_iter_first_entries_per_queue(self._job_queryset, line.pk))
+        fronts = list(iter_first_entries_per_queue(self._job_queryset, line.pk))
         line.reservation = self._choose_reservation(line, fronts)
         times = []
         for front, queue in fronts:
@@ -469,8 +365,8 @@ class LockedWaitingLines:
         line.wake_at, line.needs_saving = min(times, default=None), True
 
     def _choose_reservation(
-        self, line: _WaitingLineState, fronts: list[tuple[list[_WaitingJobEntry], str]]
-    ) -> _Reservation | None:
+        self, line: WaitingLineState, fronts: list[tuple[list[WaitingJobEntry], str]]
+    ) -> Reservation | None:
         """Keep the line's reservation, or pass it on to the next queue whose first job has a cost.
 
         A reservation takes effect after one period. Otherwise a backlog would always
@@ -498,7 +394,7 @@ class LockedWaitingLines:
             ):
                 return current
             candidates.append(
-                _Reservation(pk, entry.cost, queue, self._now_micros + period)
+                Reservation(pk, entry.cost, queue, self._now_micros + period)
             )
         previous_queue = current.queue if current else ""
         return min(
@@ -508,7 +404,7 @@ class LockedWaitingLines:
         )
 
     def _wake_startable_jobs(
-        self, line: _WaitingLineState, front: list[_WaitingJobEntry], queue: str
+        self, line: WaitingLineState, front: list[WaitingJobEntry], queue: str
     ) -> tuple[int, bool]:
         """Unblock as many of a queue's waiting jobs as the limit allows.
 
@@ -547,7 +443,7 @@ class LockedWaitingLines:
         # blocked because their row was locked. Without an entry, nothing would ever
         # unblock such a job.
         dropped_ids = stale - (blocked - woken)
-        valid = {_KEEPS_TURN, *line.shared_limit_ids}
+        valid = {KEEPS_TURN, *line.shared_limit_ids}
         dropped_ids |= {entry.job for entry in front if entry.awaits not in valid}
         self._delete_entries([entry.pk for entry in front if entry.job in dropped_ids])
         if woken:
@@ -563,7 +459,7 @@ class LockedWaitingLines:
             # start, but nothing reports that. So also poll whenever there is room for any
             # job in the line. If only part of the line was read, assume the highest
             # possible limit.
-            if len(front) >= MAX_WOKEN_JOBS:
+            if len(front) >= line_entries.MAX_WOKEN_JOBS:
                 max_threshold = MAX_INTEGER
             times.append(
                 max(
@@ -574,7 +470,7 @@ class LockedWaitingLines:
         return min(times), bool(woken)
 
     def _find_blocked_and_stale_job_ids(
-        self, line: _WaitingLineState, entries: list[_WaitingJobEntry], queue: str
+        self, line: WaitingLineState, entries: list[WaitingJobEntry], queue: str
     ) -> tuple[set[int], set[int]]:
         """Return the ids of the jobs that are still blocked, and of those with outdated entries.
 
@@ -613,7 +509,7 @@ class LockedWaitingLines:
                 job.queue == queue
                 and not job.expired
                 and not (
-                    entry.awaits == _KEEPS_TURN
+                    entry.awaits == KEEPS_TURN
                     and self._is_turn_over(entry.due, job.unblocked_at)
                 )
                 and self._get_job_sort_key(job.priority, job.due, job.pk) == entry[:3]
@@ -630,15 +526,17 @@ class LockedWaitingLines:
         return self._now_micros > since + allowed
 
     def _count_startable_jobs(
-        self, line: _WaitingLineState, thresholds: list[int]
+        self, line: WaitingLineState, thresholds: list[int]
     ) -> int:
         """Return how many waiting jobs may start now, given the result of get_thresholds()."""
-        for jobs_ahead, threshold in enumerate(thresholds[:MAX_WOKEN_JOBS]):
+        for jobs_ahead, threshold in enumerate(
+            thresholds[: line_entries.MAX_WOKEN_JOBS]
+        ):
             if self._get_next_start_time(line, threshold) > self._now_micros:
                 return jobs_ahead
-        return min(len(thresholds), MAX_WOKEN_JOBS)
+        return min(len(thresholds), line_entries.MAX_WOKEN_JOBS)
 
-    def _get_next_start_time(self, line: _WaitingLineState, threshold: int) -> int:
+    def _get_next_start_time(self, line: WaitingLineState, threshold: int) -> int:
         """Return the time at which the usage of the line's limit is below `threshold`.
 
         That time can't always be predicted. For example, a full concurrency key has
@@ -651,7 +549,7 @@ class LockedWaitingLines:
             return self._now_micros
         return self._get_next_poll_time(line)
 
-    def _get_next_poll_time(self, line: _WaitingLineState) -> int:
+    def _get_next_poll_time(self, line: WaitingLineState) -> int:
         """Return when to check the waiting jobs again. The longer the idle time, the later."""
         idle_time = self._now_micros - line.used_at
         return self._now_micros + min(
@@ -659,16 +557,16 @@ class LockedWaitingLines:
         )
 
     def _get_first_entries(
-        self, line: _WaitingLineState, queue: str
-    ) -> dict[int, _WaitingJobEntry]:
+        self, line: WaitingLineState, queue: str
+    ) -> dict[int, WaitingJobEntry]:
         """Return the entries at the front of a limit's waiting line for one queue, by job id.
 
         The jobs that are being claimed may be about to leave the line. So one extra
-        entry is read for each of them, to still have up to MAX_WOKEN_JOBS afterwards.
+        entry is read for each of them, to still have up to line_entries.MAX_WOKEN_JOBS afterwards.
         """
         if line.has_waiting_jobs and queue not in line.first_entries_by_queue:
-            count = MAX_WOKEN_JOBS + self._candidate_job_count
-            entries = _read_entries(self._job_queryset, line.pk, count, "=", queue)
+            count = line_entries.MAX_WOKEN_JOBS + self._candidate_job_count
+            entries = read_entries(self._job_queryset, line.pk, count, "=", queue)
             removed_ids = set(self._entry_ids_to_delete)
             line.first_entries_by_queue[queue] = {
                 entry.job: entry for _, entry in entries if entry.pk not in removed_ids
@@ -676,7 +574,7 @@ class LockedWaitingLines:
         return line.first_entries_by_queue.get(queue, {})
 
     def _remove_job_from_line(
-        self, line: _WaitingLineState, job: db.ClaimedJobRow
+        self, line: WaitingLineState, job: db.ClaimedJobRow
     ) -> bool:
         """Remove the job from the waiting line, and return whether it was in that line."""
         pk = self._entry_ids_by_job[job.id].pop(line.pk, None)
@@ -700,44 +598,6 @@ class LockedWaitingLines:
         return claim_sort_key(
             priority, datetime_to_micros(db.parse_db_datetime(run_at, connection)), pk
         )
-
-
-def _iter_first_entries_per_queue(
-    rows: QuerySet[Job], line_id: int
-) -> Iterator[tuple[list[_WaitingJobEntry], str]]:
-    """Yield (first entries, queue) for each queue that has jobs in the waiting line.
-
-    Jobs are woken separately for each queue, because not every worker serves every
-    queue.
-    """
-    queue = ""
-    while entries := _read_entries(rows, line_id, MAX_WOKEN_JOBS, ">", queue):
-        queue = entries[0][0]
-        yield [entry for name, entry in entries if name == queue], queue
-        if len(entries) < MAX_WOKEN_JOBS and entries[-1][0] == queue:
-            return
-
-
-def _read_entries(
-    rows: QuerySet[Job],
-    line_id: int,
-    count: int,
-    operator: Literal["=", ">"],
-    queue: str,
-) -> list[tuple[str, _WaitingJobEntry]]:
-    """Return the first entries of the waiting line, as up to `count` (queue, entry) pairs."""
-    values = db.LimitStatements(rows).read_entries(line_id, count, operator, queue)
-    return [(name, _WaitingJobEntry(*entry)) for name, *entry in values]
-
-
-def iter_next_job_ids(rows: QuerySet[Job], key: str) -> Iterator[int]:
-    """Yield the first jobs of each queue that want a slot of this key. Takes no locks."""
-    line_id = get_waiting_line_id(key)
-    for front, _ in _iter_first_entries_per_queue(rows, line_id):
-        for entry in front:
-            if entry.awaits not in (line_id, _KEEPS_TURN):
-                break  # The rest of the line needs the limit that this job waits for.
-            yield entry.job
 
 
 def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
@@ -785,86 +645,3 @@ def request_wake_for_freed_slots(rows: QuerySet[Job], in_use: dict[str, int]) ->
         counts = slots.count_used_slots(rows, in_use)
         if freed := [key for key in in_use if counts[key] < in_use[key]]:
             slots.mark_waiting_lines_as_due(rows, freed)
-
-
-def _insert_lines(
-    statements: db.LimitStatements, limits: Iterable[Limit]
-) -> list[db.LockedLineRow] | None:
-    return statements.create_lines(
-        [(limit.waiting_line_id, limit.key, limit.per) for limit in limits],
-        _EMPTY_LINE_RETENTION_MICROS / MICROS_PER_SECOND,
-    )
-
-
-def create_waiting_lines(rows: QuerySet[Job], limits: list[Limit]) -> set[int]:
-    """Create the lines that a claim lacked. Return the ids of those that another claim creates."""
-    created = db.retry_transient(
-        rows.db,
-        RETRY_SECONDS,
-        lambda: _insert_lines(db.LimitStatements(rows, between_claims=True), limits),
-    )
-    if created is not None:
-        return {limit.waiting_line_id for limit in limits} - {row.id for row in created}
-    table = waiting_lines_queryset(rows)
-    times = {
-        "used_at": db.DatabaseNow(),
-        "kept_until": db.DatabaseNow(_EMPTY_LINE_RETENTION_MICROS / MICROS_PER_SECOND),
-    }
-    new_lines = [
-        table.model(pk=limit.waiting_line_id, key=limit.key, per=limit.per, **times)
-        for limit in sorted(limits, key=lambda limit: limit.waiting_line_id)
-    ]
-    create = partial(table.bulk_create, new_lines, ignore_conflicts=True)
-    db.retry_transient(rows.db, RETRY_SECONDS, create)
-    return set()
-
-
-def get_exhausted_rate_limits(
-    rows: QuerySet[Job], limits: list[Limit]
-) -> dict[Limit, datetime]:
-    """Return the rate limits that are used up, each with the time when it next allows a start.
-
-    No locks are taken.
-    """
-    rates = {limit.waiting_line_id: limit for limit in limits if limit.per is not None}
-    queryset = db.filter_by_ids(waiting_lines_queryset(rows), rates).order_by(
-        "key", "per"
-    )
-    exhausted = {}
-    for pk, starts, per, now in queryset.values_list(
-        "pk", "starts", "per", DATABASE_NOW
-    ):
-        available_at = micros_to_datetime(
-            RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(
-                rates[pk].threshold
-            )
-        )
-        if available_at > now:
-            exhausted[rates[pk]] = available_at
-    return exhausted
-
-
-def prune_unused_waiting_lines(rows: QuerySet[Job]) -> int:
-    """Delete the rows of limits with no waiting jobs or recent starts. Return the count."""
-    table, removed = waiting_lines_queryset(rows), 0
-    unused = {"wake_at__isnull": True, "kept_until__lt": db.DatabaseNow()}
-
-    def delete_if_unused(ids: list[int]) -> int:
-        with db.write_transaction(rows):
-            locked_ids = db.lock_available_ids(db.filter_by_ids(table, ids, **unused))
-            return (
-                db.delete_rows(db.filter_by_ids(table, locked_ids)) if locked_ids else 0
-            )
-
-    while True:
-        ids = list(
-            table.filter(**unused).values_list("pk", flat=True)[: slots.KEY_BATCH_SIZE]
-        )
-        count = (
-            db.retry_transient(rows.db, RETRY_SECONDS, delete_if_unused, ids)
-            if ids
-            else 0
-        )
-        removed += count
-        if count < slots.KEY_BATCH_SIZE:
-            return removed

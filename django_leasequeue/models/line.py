@@ -28,7 +28,7 @@ class WaitingLine(models.Model):
     # A job can have several limits. These are the limits that every job waiting here
     # has, each given as the id of its WaitingLine.
     shared = JSONTextField(default=list)
-    # The cost that is reserved for one waiting job, if any. See waiting_lines._Reservation.
+    # The cost that is reserved for one waiting job, if any. See line_rows.Reservation.
     reservation = JSONTextField(null=True)
     # When a worker should next try to unblock the jobs in this line. NULL if and only
     # if the line is empty.

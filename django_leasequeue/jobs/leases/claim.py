@@ -64,7 +64,12 @@ from django.db import Error, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import get_waiting_line_id, slots, waiting_lines
+from django_leasequeue.concurrency import (
+    get_waiting_line_id,
+    line_rows,
+    slots,
+    waiting_lines,
+)
 from django_leasequeue.concurrency.admission import LimitEnforcer, MissingSlotRowsError
 from django_leasequeue.concurrency.rivals import RivalFinder
 from django_leasequeue.conf import conf
@@ -373,8 +378,8 @@ def _start_with_limits(
         except MissingSlotRowsError as error:
             if keys := slots.create_slot_rows(rows, error.keys):
                 busy = {*(busy or ()), *map(get_waiting_line_id, keys)}
-        except waiting_lines.MissingWaitingLinesError as error:
-            if ids := waiting_lines.create_waiting_lines(rows, error.limits):
+        except line_rows.MissingWaitingLinesError as error:
+            if ids := line_rows.create_waiting_lines(rows, error.limits):
                 busy = {*(busy or ()), *ids}
         else:
             admission.wake_jobs_if_slots_freed()

@@ -18,9 +18,9 @@ from django_leasequeue.concurrency import (
     Limit,
     backlog,
     get_job_limits,
+    line_rows,
     parse_limits,
     slots,
-    waiting_lines,
 )
 from django_leasequeue.db.claim_order import due_earlier_condition
 from django_leasequeue.jobs.errors.error_list import UNKNOWN_TASK_CLASS_PATH
@@ -392,7 +392,7 @@ def _explain_exhausted_limits(
 ) -> list[Cause]:
     """Return a cause for each rate or concurrency limit that is currently exhausted."""
     causes = []
-    for rate, next_start in waiting_lines.get_exhausted_rate_limits(
+    for rate, next_start in line_rows.get_exhausted_rate_limits(
         diagnostics.rows, limits
     ).items():
         sentence = ngettext(

@@ -17,7 +17,13 @@ from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import LessThanOrEqual
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import Limit, get_job_limits, slots, waiting_lines
+from django_leasequeue.concurrency import (
+    Limit,
+    get_job_limits,
+    line_entries,
+    slots,
+    waiting_lines,
+)
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.models import Job, Queue, Worker
@@ -89,7 +95,7 @@ def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
     for_slots = db.force_index(for_slots, db.AWAITS_SLOT_INDEX_NAME)
     ids = _sample_ids_per_key(for_slots, "concurrency_key", "pk", "")
     places = slots.waiting_jobs_queryset(rows).order_by(
-        "line", *waiting_lines.WAITING_JOB_ORDERING
+        "line", *line_entries.WAITING_JOB_ORDERING
     )
     places = db.force_index(places, db.WAITING_JOB_INDEX_NAME)
     ids |= _sample_ids_per_key(places, "line", "job", -1)
@@ -311,7 +317,7 @@ def _find_ids_queued_for_limits(
     """
     places = slots.waiting_jobs_queryset(rows)
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
-    same_line = same_line.order_by("line", *waiting_lines.WAITING_JOB_ORDERING)
+    same_line = same_line.order_by("line", *line_entries.WAITING_JOB_ORDERING)
     still_waits = _pending_and_due_condition(now) & Q(
         blocked__in=[Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE]
     )

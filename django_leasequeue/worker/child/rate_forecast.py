@@ -6,7 +6,7 @@ from django.db.models import F, OuterRef, Subquery
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.concurrency.waiting_lines import WAITING_JOB_ORDERING
+from django_leasequeue.concurrency.line_entries import WAITING_JOB_ORDERING
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.models import Queue

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from django_leasequeue import Concurrency, Rate, db
-from django_leasequeue.concurrency import slots, waiting_lines
+from django_leasequeue.concurrency import line_entries, slots, waiting_lines
 from django_leasequeue.models import Job, WaitingJob, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.shares.sweep import Sweeper
@@ -99,7 +99,7 @@ def test_statements_do_not_grow_with_the_used_up_rates(
 
 
 def test_joining_a_long_line_takes_no_more_statements():
-    dispatch(rate, "ab" * 2 * waiting_lines.MAX_WOKEN_JOBS)
+    dispatch(rate, "ab" * 2 * line_entries.MAX_WOKEN_JOBS)
     claim(500)
     dispatch(rate, "ab")
     assert count_statements_to_block_all() == 8
@@ -174,7 +174,7 @@ def test_job_with_lower_limit_does_not_postpone_the_check(clock):
 
 
 def test_job_starts_behind_more_cancelled_jobs_than_a_check_reads(clock, monkeypatch):
-    monkeypatch.setattr(waiting_lines, "MAX_WOKEN_JOBS", 2)
+    monkeypatch.setattr(line_entries, "MAX_WOKEN_JOBS", 2)
     dispatch(rate, "a" * 6)
     claim()
     Job.objects.pending().cancel()

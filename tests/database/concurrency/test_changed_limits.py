@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import Concurrency, Dedup, Rate
-from django_leasequeue.concurrency import waiting_lines
+from django_leasequeue.concurrency import line_entries
 from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.testing import moving_clock
 from tests.support.job_rows import claim, ids
@@ -88,7 +88,7 @@ def test_raised_limit_applies_after_older_jobs_expire(clock, kind):
 
 
 def test_raised_limit_behind_more_jobs_than_one_claim_reads(clock, monkeypatch):
-    monkeypatch.setattr(waiting_lines, "MAX_WOKEN_JOBS", 2)
+    monkeypatch.setattr(line_entries, "MAX_WOKEN_JOBS", 2)
     old, new = raise_limit("rate", waiting=3)
     old.cancel()
     clock.move(31)

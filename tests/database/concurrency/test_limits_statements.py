@@ -8,7 +8,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_leasequeue import Concurrency, Rate, db
-from django_leasequeue.concurrency import slots, waiting_lines
+from django_leasequeue.concurrency import line_rows, slots
 from django_leasequeue.db.queries import limits
 from django_leasequeue.db.vendors import base, prepared
 from django_leasequeue.models import Job, Slots, WaitingLine
@@ -184,7 +184,7 @@ def test_line_of_concurrency_key_in_use_is_not_pruned():
     )
     dispatch([["a", "b"]])
     assert len(claim()) == 1
-    assert waiting_lines.prune_unused_waiting_lines(Job.objects.all()) == 0
+    assert line_rows.prune_unused_waiting_lines(Job.objects.all()) == 0
 
 
 def test_jobs_of_more_keys_than_fit_in_one_statement_are_woken(monkeypatch):

@@ -4,7 +4,7 @@ import pytest
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate, db
-from django_leasequeue.concurrency import waiting_lines
+from django_leasequeue.concurrency import line_entries, waiting_lines
 from django_leasequeue.jobs import expiry
 from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.outcomes import Succeeded
@@ -263,7 +263,7 @@ def test_outdated_entry_does_not_hold_up_job_with_higher_limit():
 
 
 def test_periodic_check_looks_past_the_entries_that_a_claim_reads(monkeypatch):
-    monkeypatch.setattr(waiting_lines, "MAX_WOKEN_JOBS", 2)
+    monkeypatch.setattr(line_entries, "MAX_WOKEN_JOBS", 2)
     _, first, *cancelled = dispatch(4)
     running = claim()
     [last] = dispatch(1, Concurrency("a", 2))

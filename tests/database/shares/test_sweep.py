@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import Dedup, Rate, db
-from django_leasequeue.concurrency import waiting_lines
+from django_leasequeue.concurrency import line_entries
 from django_leasequeue.models import Job, Queue, WaitingLine
 from django_leasequeue.shares import sweep as sweep_module
 from django_leasequeue.shares.alternation import MAX_SWEEPS_PASSING
@@ -284,7 +284,7 @@ def test_sweep_doesnt_read_the_backlog():
 
 
 def test_turn_takes_a_job_from_the_end_of_a_long_line(monkeypatch):
-    monkeypatch.setattr(waiting_lines, "MAX_WOKEN_JOBS", 3)
+    monkeypatch.setattr(line_entries, "MAX_WOKEN_JOBS", 3)
     rate = Rate("api", 2, per=3600)
     flood("a", 30, rate=rate), flood("b", rate=rate)
     claim()
