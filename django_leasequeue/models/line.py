@@ -43,7 +43,9 @@ class WaitingLine(models.Model):
         db_table = "leasequeue_waitingline"
         default_permissions = ()
         indexes = [
-            models.Index(fields=["wake_at", "kept_until"], name="leasequeue_line_wake")
+            models.Index(fields=["wake_at", "kept_until"], name="leasequeue_line_wake"),
+            # Finds the rates of a key, whose periods a pause doesn't name.
+            models.Index(fields=["key"], name="leasequeue_line_key"),
         ]
 
     def __str__(self) -> str:

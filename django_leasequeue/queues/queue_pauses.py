@@ -20,7 +20,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Case, Exists, F, Q, QuerySet, When
+from django.db.models import Case, Exists, F, Model, Q, QuerySet, When
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
@@ -92,17 +92,13 @@ def pause(
         # This comes first, so that MySQL computes it from the other columns' old values.
         "paused_at": db.DatabaseNow(),
         "paused_until": None,
-        "paused_by": truncate_for_column(rows, "paused_by", _require_str("by", by)),
-        "reason": truncate_for_column(rows, "reason", _require_str("reason", reason)),
+        "paused_by": clean_text(rows, "paused_by", by, argument="by"),
+        "reason": clean_text(rows, "reason", reason, argument="reason"),
     }
     ends_sooner = _IS_TIMED
     if until is not None:
-        until = clean_end_time(until, label="until")
-        now = db.database_now(rows.db)
-        end = until if isinstance(until, datetime) else now + until
-        if end <= now:
+        if (end := get_pause_end(until, rows.db)) is None:
             return False
-        to_seconds(end - now, label="The length of a pause")  # Checks the maximum.
         ends_sooner &= Q(paused_until__lt=end)
         since = Case(
             When(IS_PAUSED, then="paused_at"),
@@ -131,7 +127,7 @@ def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
         "paused_at": None,
         "paused_until": None,
         "resumed_at": db.DatabaseNow(),
-        "resumed_by": truncate_for_column(rows, "resumed_by", _require_str("by", by)),
+        "resumed_by": clean_text(rows, "resumed_by", by, argument="by"),
     }
     row = rows.filter(name=name)
     was_paused = _update_queue_row(row.filter(IS_PAUSED), resumed)
@@ -162,8 +158,22 @@ def _update_queue_row(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
     return db.retry_transient(rows.db, RETRY_SECONDS, rows.update, **values) == 1
 
 
-def _require_str(argument: str, text: object) -> str:
+def get_pause_end(until: datetime | Duration, using: str) -> datetime | None:
+    """Validate the end of a timed pause and return it, or None if it has passed."""
+    until = clean_end_time(until, label="until")
+    now = db.database_now(using)
+    end = until if isinstance(until, datetime) else now + until
+    if end <= now:
+        return None
+    to_seconds(end - now, label="The length of a pause")  # Checks the maximum.
+    return end
+
+
+def clean_text(
+    rows: QuerySet[Model], column: str, text: object, *, argument: str
+) -> str:
+    """Return the argument `by` or `reason` in a form that fits the column."""
     if isinstance(text, str):
-        return text
+        return truncate_for_column(rows, column, text)
     hint = ", such as user.get_username()" if argument == "by" else ""
     raise TypeError(f"{argument} must be a str{hint}, not {type(text).__name__}.")

@@ -1,0 +1,11 @@
+"""Pause a key or a task, or replace its limit, while its jobs wait and run.
+
+A job's row keeps the limits that it was dispatched with. A LimitKey row holds the pause
+or the override, and claims read it whenever they lock the limit. They never wait for
+that row, so a caller's open transaction stalls no claim.
+
+- changes.py writes the rows.
+- periods.py finds the limit that an override refers to.
+- task_keys.py makes the jobs of a task obey the task's key.
+- wakeups.py unblocks the waiting jobs after a change.
+"""

@@ -1,0 +1,123 @@
+"""Find the limit that an override refers to, since a key can have several.
+
+A limit is named by its period, which is None for the concurrency key.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from math import isclose
+from string import Formatter
+from typing import TYPE_CHECKING
+
+from django.db.models import QuerySet
+
+from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.concurrency import (
+    Limit,
+    get_job_limits,
+    get_queue_limit_key,
+    limits_to_column_values,
+    slots,
+)
+from django_leasequeue.conf import conf, get_raw_queue_settings
+from django_leasequeue.tasks import registry
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job
+
+# The number of the newest jobs that are searched for a key that no worker has used yet.
+_MAX_JOBS_TO_READ = 1000
+# A period may be rounded this much, so that 8.57 names the 8.571… seconds of Celery's "7/m".
+_PERIOD_TOLERANCE = 0.001
+
+
+def choose_period(rows: QuerySet[Job], key: str, per: Duration | None) -> float | None:
+    """Return the period of the limit to override. Raise ValueError if there is a doubt.
+
+    `per` is the caller's argument: None to leave it open, or 0 for the concurrency key.
+    """
+    known = find_known_periods(rows, key)
+    if per is not None:
+        return match_period(key, per, known)
+    if len(known) > 1:
+        raise ValueError(
+            f"The key {key!r} has several limits. Name one: {_describe(known)}."
+        )
+    if not known:
+        warn_at_caller(
+            "No task or recent job has this key, so the override is taken to be for a "
+            "concurrency key. Pass per=0 to confirm that, or the period of its rate."
+        )
+    return next(iter(known), None)
+
+
+def match_period(
+    key: str, per: Duration, known: Collection[float | None]
+) -> float | None:
+    """Return the one of the `known` periods that `per` names, or `per` if none is known."""
+    seconds = to_seconds(per, label="per")
+    if not known:
+        return seconds or None
+    nearest = min(known, key=lambda period: abs((period or 0) - seconds))
+    if not isclose(nearest or 0, seconds, rel_tol=_PERIOD_TOLERANCE):
+        raise ValueError(
+            f"The key {key!r} has no limit with per={seconds:g}. "
+            f"Use {_describe(known)}."
+        )
+    return nearest
+
+
+def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
+    """Return the periods that tasks, settings and recent jobs give to a key."""
+    lines = slots.waiting_lines_queryset(rows).filter(key=key)
+    periods = {*lines.values_list("per", flat=True), *_iter_declared_periods(key)}
+    if slots.slots_queryset(rows).filter(key=key).exists():
+        periods.add(None)
+    if periods:
+        return periods
+    newest = rows.order_by("-pk").values_list(*limits_to_column_values([]), named=True)
+    return {
+        limit.per
+        for job in newest[:_MAX_JOBS_TO_READ]
+        for limit in get_job_limits(job)
+        if limit.key == key
+    }
+
+
+def _iter_declared_periods(key: str) -> Iterator[float | None]:
+    """Yield the period of each limit in a task or a setting that can have this key."""
+    for queue in get_raw_queue_settings():
+        if key == get_queue_limit_key(queue):
+            yield from (rate.per for rate in conf.rates(queue))
+            yield from [None] if conf.concurrency(queue) else []
+    # A module that can't be imported must not keep an operator from changing a limit.
+    with suppress(Exception):
+        registry.autodiscover()
+    for task in map(registry.get, registry.get_task_names()):
+        keys, rates = task.concurrency_keys, task.rates
+        for limit in [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]:
+            if _can_produce(limit.key, key):
+                yield limit.per
+
+
+def _can_produce(template: str, key: str) -> bool:
+    """Return whether a task's key, such as "tenant:{id}", can be formatted to `key`.
+
+    An argument is assumed to have no colon, and a template without fixed text says nothing.
+    """
+    parts = list(Formatter().parse(template))
+    pattern = "".join(
+        re.escape(text) + ("" if name is None else "[^:]*") for text, name, *_ in parts
+    )
+    return any(text for text, *_ in parts) and re.fullmatch(pattern, key) is not None
+
+
+def _describe(periods: Collection[float | None]) -> str:
+    return " or ".join(
+        f"per={seconds:g}" if seconds else "per=0 (the concurrency key)"
+        for seconds in sorted(period or 0 for period in periods)
+    )
