@@ -17,6 +17,7 @@ from django_leasequeue.models import (
     GroupWait,
     Job,
     KnownError,
+    LimitKey,
     Queue,
     Schedule,
     Slots,
@@ -71,6 +72,8 @@ def create_rows():
     TimedWorker.objects.create(pk="a", last_started_at=now, recent_starts=[1.5])
     KnownError.objects.create(pk="a", first_seen_at=now, last_seen_at=now)
     Queue.objects.pause("mail", by="ann")
+    LimitKey.objects.pause(add, by="ann")
+    LimitKey.objects.override("api", 7, per=60 / 7)
     make_worker()
     run_counts.RunCountReport("default", {("q", "t"): run_counts.RunStats()}).save()
     create_schedule()
