@@ -12,11 +12,12 @@ from django_leasequeue.models.index_links import (
     Dashboard,
     ErrorList,
     GroupList,
+    LimitList,
     TaskList,
 )
 
 # The proxy models that stand for the pages. JobAdmin.get_urls() has the URL of each.
-LINK_MODELS = (Dashboard, ErrorList, GroupList, TaskList)
+LINK_MODELS = (Dashboard, ErrorList, GroupList, LimitList, TaskList)
 
 
 class IndexLinkAdmin(ReadOnlyAdmin):

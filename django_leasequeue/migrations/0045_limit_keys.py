@@ -58,4 +58,18 @@ class Migration(LockRetryMigration):
             model_name='limitkey',
             index=models.Index(fields=['wake_at'], name='leasequeue_limitkey_wake'),
         ),
+        migrations.CreateModel(
+            name='LimitList',
+            fields=[
+            ],
+            options={
+                'verbose_name': 'limits',
+                'verbose_name_plural': 'limits',
+                'proxy': True,
+                'default_permissions': (),
+                'indexes': [],
+                'constraints': [],
+            },
+            bases=('leasequeue.queue',),
+        ),
     ]

@@ -32,6 +32,15 @@ class GroupList(Queue):
         default_permissions = ()
 
 
+class LimitList(Queue):
+    """The index's link to the list of limits."""
+
+    class Meta:  # pyright: ignore[reportIncompatibleVariableOverride]
+        proxy = True
+        verbose_name = verbose_name_plural = _("limits")
+        default_permissions = ()
+
+
 class TaskList(Queue):
     """The index's link to the list of tasks."""
 

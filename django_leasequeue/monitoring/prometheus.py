@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 
 from django_leasequeue import db
 from django_leasequeue.monitoring import current
+from django_leasequeue.monitoring.limit_usage import read_limits
 from django_leasequeue.monitoring.problems import old_snapshots
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.run_stats import BUCKET_BOUNDS
@@ -44,6 +45,14 @@ _USAGE_GAUGES = {
     "async_tasks": "Async jobs that the live workers can run at once.",
     "busy_async_tasks": "Async jobs that are running.",
 }
+# A project may have a key per customer, so only this many limits get their own series.
+MAX_LABELLED_LIMITS = 20
+# Maps each LimitUsage attribute to the name and help text of its per-limit gauge.
+_LIMIT_GAUGES = {
+    "limit": ("limit_value", "The limit in force."),
+    "usage": ("limit_usage", "Running jobs, or the cost in a rate's window."),
+    "waiting": ("limit_waiting_jobs", "Blocked jobs that have the limit."),
+}
 
 
 def render_metrics(using: str) -> bytes:
@@ -68,6 +77,7 @@ class _QueueCollector(Collector):
         )
         yield from _collect_run_metrics(totals)
         yield from _collect_schedule_metrics(self._database_alias)
+        yield from _collect_limit_metrics(self._database_alias)
         yield _build_gauge(
             "live_workers",
             "Worker processes seen in the last minute.",
@@ -174,6 +184,28 @@ def _collect_schedule_metrics(using: str) -> Iterator[Metric]:
         "late_schedules", "Schedules that are more than a minute overdue.", late
     )
     yield _build_gauge("broken_schedules", "Schedules that can't create jobs.", broken)
+
+
+def _collect_limit_metrics(using: str) -> Iterator[Metric]:
+    report = read_limits(using, MAX_LABELLED_LIMITS)
+    for attribute, (name, help_text) in _LIMIT_GAUGES.items():
+        family = GaugeMetricFamily(
+            f"leasequeue_{name}", help_text, labels=["key", "per"]
+        )
+        for usage in report.limits:
+            if (value := getattr(usage, attribute)) is not None:
+                per = str(usage.per or 0).removesuffix(".0")
+                family.add_metric([usage.key, per], value)
+        yield family
+    yield _build_gauge(
+        "omitted_limits",
+        "Limits that are omitted from the per-limit gauges.",
+        report.omitted_count,
+    )
+    yield _build_gauge("paused_keys", "Paused keys and tasks.", report.paused_count)
+    yield _build_gauge(
+        "overridden_limits", "Limits with an override.", report.overridden_count
+    )
 
 
 def _build_gauge(name: str, help_text: str, value: float) -> Metric:

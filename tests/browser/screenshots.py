@@ -87,6 +87,7 @@ def get_page_urls():
         "errors": f"{JOBS}errors/",
         "tasks": f"{JOBS}tasks/",
         "task": f"{JOBS}task/?name={shop.STOCK_TASK}",
+        "limits": f"{JOBS}limits/",
         "groups": f"{JOBS}groups/",
         "group": f"{JOBS}group/?label=month-end:stock",
         "dispatch": f"{JOBS}dispatch/?task={shop.MAIL_TASK}",

@@ -166,6 +166,7 @@ def run_commands():
         "jobs stats",
         "jobs stats --backlog",
         "jobs schedules",
+        "jobs limits",
         "jobs groups",
         "jobs workflow --group atomic",
         "prunejobs",
@@ -189,7 +190,7 @@ def check_the_server():
 def use_the_admin(client):
     job = double.using(delay=600).dispatch(1).job
     pages = ["job/dashboard/", "job/", "job/?q=double", f"job/{job.pk}/change/"]
-    pages += ["job/errors/", "job/?error=ValueError", "job/tasks/"]
+    pages += ["job/errors/", "job/?error=ValueError", "job/tasks/", "job/limits/"]
     pages += ["job/groups/?status=active", "job/group/?label=atomic"]
     for page in [*pages, "queue/", "schedule/", "worker/"]:
         assert client.get(f"{ADMIN_URL}/{page}").status_code == 200, page

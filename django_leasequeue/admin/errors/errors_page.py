@@ -20,6 +20,7 @@ from django_leasequeue.admin.job_list.job_range import (
     get_queue_names,
     parse_url_datetime,
 )
+from django_leasequeue.admin.limits.limit_links import get_task_controls
 from django_leasequeue.monitoring.errors.error_groups import (
     DEFAULT_PERIOD,
     ErrorGroup,
@@ -90,6 +91,8 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
         period = {"ended_since": since.isoformat(), "ended_until": until.isoformat()}
         groups = report.groups[:MAX_SHOWN_CAUSES]
         descriptions = describe_causes(self, request, groups)
+        tasks = [group.latest.error.task for group in groups]
+        controls = get_task_controls(self.admin_site.name, request, tasks)
         # A subclass may have removed actions, or may decide on permissions differently.
         actions = self.get_actions(request)
         context = {
@@ -103,10 +106,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
                 and f"{timezone.localtime(until):%Y-%m-%dT%H:%M}",
                 "queues": _build_options(get_queue_names(jobs), params.get("queue")),
                 "tasks": _build_options(
-                    [
-                        *registry.get_task_names(),
-                        *(g.latest.error.task for g in groups),
-                    ],
+                    [*registry.get_task_names(), *tasks],
                     params.get("task"),
                 ),
             },
@@ -125,7 +125,9 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
                 for task in report.truncated_tasks
             ],
             "causes": [
-                description | _build_cause_row(group, jobs_url, scope, period)
+                description
+                | _build_cause_row(group, jobs_url, scope, period)
+                | {"control": controls.get(group.latest.error.task)}
                 for group, description in zip(groups, descriptions, strict=True)
             ],
             "omitted_count": len(report.groups) - len(groups),

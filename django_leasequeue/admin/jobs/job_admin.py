@@ -57,6 +57,7 @@ from django_leasequeue.admin.jobs.job_page import (
 )
 from django_leasequeue.admin.jobs.signal_page import SignalPageAdmin
 from django_leasequeue.admin.jobs.stack_page import StackPageAdmin
+from django_leasequeue.admin.limits.limits_page import LimitsPageAdmin
 from django_leasequeue.admin.tasks.task_pages import TaskPagesAdmin
 from django_leasequeue.admin.workflows.group_page import GroupPageAdmin
 from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
@@ -128,6 +129,7 @@ class JobAdmin(
     DashboardAdmin,
     ErrorsPageAdmin,
     TaskPagesAdmin,
+    LimitsPageAdmin,
     GroupPageAdmin,
     WorkflowPageAdmin,
     DispatchPageAdmin,
@@ -166,6 +168,8 @@ class JobAdmin(
         "blocked",
         "unblocked_at",
         "concurrency_key",
+        "concurrency_limit",
+        "limits",
         "attempts",
         "max_attempts",
         "recoveries",
@@ -281,12 +285,16 @@ class JobAdmin(
         # On SQLite, a transaction around the view would wait for the lock that the
         # hanging job may hold, or fail at once when it writes after reading.
         stack = never_atomic(wrap(self.stack_page))
+        # In a transaction, a conflict with a worker couldn't be retried.
+        limit_action = never_atomic(wrap(self.limit_action_page))
         # The admin's index links to a page by its second name. See index_links.py.
         pages: list[tuple[str, Callable[..., Any], *tuple[str, ...]]] = [
             ("dashboard/", wrap(self.dashboard), "dashboard", "dashboard_changelist"),
             ("errors/", wrap(self.errors_page), "job_errors", "errorlist_changelist"),
             ("tasks/", wrap(self.task_list_page), "job_tasks", "tasklist_changelist"),
             ("task/", wrap(self.task_page), "job_task"),
+            ("limits/", wrap(self.limits_page), "job_limits", "limitlist_changelist"),
+            ("limits/<slug:name>/", limit_action, "job_limit_action"),
             (
                 "groups/",
                 wrap(self.group_list_page),
@@ -319,7 +327,7 @@ class JobAdmin(
     def has_summary_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may see summaries of all jobs, which ignore get_queryset().
 
-        That includes the dashboard, errors, tasks, groups, workflows and related jobs.
+        That includes the dashboard, errors, tasks, limits, groups, workflows and related jobs.
         Override this together with get_queryset() to separate tenants.
         """
         return True
@@ -352,7 +360,7 @@ class JobAdmin(
         job = super().get_object(request, object_id, from_field)
         if job is not None:
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
-            job_row.prefetch_paused_queues([job], job._state.db)
+            job_row.prefetch_pauses([job], job._state.db)
             job.admin_urls = AdminUrlBuilder(self.admin_site, request)
         return job
 

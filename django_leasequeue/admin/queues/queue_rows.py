@@ -131,20 +131,20 @@ def describe_pause(queue: Queue | QueueFigures) -> str:
     """Describe who paused a queue, when, until when and why. Return "" if it is not paused."""
     if queue.paused_at is None:
         return ""
-    params = {
-        "by": display.isolate(queue.paused_by),
-        "at": format_local_time(queue.paused_at),
-    }
-    text = _("by %(by)s, %(at)s") if queue.paused_by else _("since %(at)s")
+    return describe_change(
+        queue.paused_at, queue.paused_by, queue.reason, queue.paused_until
+    )
+
+
+def describe_change(at: Any, by: str, reason: str, end: Any = None) -> str:
+    """Describe who made a pause or an override, when, until when and why."""
+    params = {"by": display.isolate(by), "at": format_local_time(at)}
+    text = _("by %(by)s, %(at)s") if by else _("since %(at)s")
     html = mark_safe(escape(text) % params)
-    if end := queue.paused_until:
+    if end:
         until = _("until %(at)s") % {"at": format_local_time(end)}
         html = format_html("{}, {}", html, until)
-    return (
-        format_html("{}: {}", html, display.isolate(queue.reason))
-        if queue.reason
-        else html
-    )
+    return format_html("{}: {}", html, display.isolate(reason)) if reason else html
 
 
 def _format_queue_job_count(queue: QueueFigures, name: str) -> str:

@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder, ReadOnlyAdmin, discover_tasks
+from django_leasequeue.admin.limits.limit_links import get_task_controls
 from django_leasequeue.admin.tasks.task_charts import build_task_charts
 from django_leasequeue.jobs.why.obstacles import PendingState
 from django_leasequeue.models import Job
@@ -98,6 +99,8 @@ class TaskPagesAdmin(ReadOnlyAdmin):
         tasks = [*history.tasks, *map(TaskComparison, idle)]
         tasks.sort(key=_COLUMNS[sort][1])
         urls = AdminUrlBuilder(self.admin_site, request)
+        names = [task.task for task in tasks[:MAX_LISTED_TASKS]]
+        controls = get_task_controls(self.admin_site.name, request, names)
         fragment = "" if period is DAY else f"#leasequeue-{period.name}"
         context = {
             **self.get_page_context(request, capfirst(_("tasks"))),
@@ -123,6 +126,7 @@ class TaskPagesAdmin(ReadOnlyAdmin):
                 {
                     "name": display.truncate_name(task.task),
                     "url": urls.task_url(task.task) + fragment,
+                    "control": controls.get(task.task),
                     "has_runs": task.has_runs,
                     "has_too_few_runs": task.has_too_few_runs,
                     "changes": _describe_changes(task),
@@ -144,12 +148,14 @@ class TaskPagesAdmin(ReadOnlyAdmin):
         using = router.db_for_write(Job)
         urls = AdminUrlBuilder(self.admin_site, request)
         options = registry.find(name)
+        controls = get_task_controls(self.admin_site.name, request, [name])
         title = _("Task “%(name)s”") % {"name": display.truncate_and_escape(name, 255)}
         context = {
             **self.get_page_context(
                 request, title, (capfirst(_("tasks")), urls.task_list_url())
             ),
             "query": urlencode({"task": name}),
+            "control": controls.get(name),
             "is_registered": options is not None,
             "is_manual": options is not None and options.manual,
             "max_pairs": name == OVERFLOW_LABEL and MAX_QUEUE_TASK_PAIRS,

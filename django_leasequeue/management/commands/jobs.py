@@ -13,6 +13,7 @@ from django_leasequeue.management.actions import (
     job_dispatch,
     job_resume,
     job_signal,
+    limit_actions,
     schedule_actions,
 )
 from django_leasequeue.management.actions.job_actions import (
@@ -103,6 +104,9 @@ SUBCOMMANDS = {
         stats_report.STATS_HELP,
         stats_report.add_stats_arguments,
         stats_report.show_stats,
+    ),
+    "limits": Subcommand(
+        limit_actions.HELP, limit_actions.add_arguments, limit_actions.run
     ),
     "schedules": Subcommand(
         schedule_actions.HELP, schedule_actions.add_arguments, schedule_actions.run

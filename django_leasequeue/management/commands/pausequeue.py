@@ -5,7 +5,6 @@ This module also defines QueueCommand, the base class of `pausequeue` and `resum
 
 import shlex
 from argparse import ArgumentParser
-from datetime import datetime
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -18,6 +17,7 @@ from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
+    parse_pause_end,
 )
 from django_leasequeue.management.job_selection import (
     usage_error,
@@ -33,12 +33,7 @@ from django_leasequeue.management.terminal import (
 )
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
-from django_leasequeue.utils.parsing import (
-    get_non_duration_meaning,
-    is_duration,
-    parse_duration,
-    parse_time,
-)
+from django_leasequeue.utils.parsing import parse_duration
 from django_leasequeue.utils.time_formats import format_local_time
 
 
@@ -130,21 +125,6 @@ def _has_own_queues(alias: str, changed: list[str]) -> bool:
     )
 
 
-def _parse_until(text: str) -> datetime | float:
-    """Parse a time, or a duration from now."""
-    if meaning := get_non_duration_meaning(text, may_be_time=True):
-        raise ValueError(
-            f"{text!r} could be {meaning} or a number of seconds. For a time, write "
-            f"2049-07-01T08:00; for seconds, write {text}s."
-        )
-    if is_duration(text):
-        return parse_duration(text)
-    try:
-        return parse_time(text)
-    except ValueError as error:
-        raise ValueError(f"{error} For a duration, write 15m or 2h.") from None
-
-
 class Command(QueueCommand):
     """Pause a queue for all workers that use the database."""
 
@@ -183,7 +163,7 @@ class Command(QueueCommand):
             raise usage_error(
                 "--wait can't be used in a transaction, which hides the pause from workers."
             )
-        for option, parse in (("until", _parse_until), ("timeout", parse_duration)):
+        for option, parse in (("until", parse_pause_end), ("timeout", parse_duration)):
             try:
                 if isinstance(arguments[option], str):
                     arguments[option] = parse(arguments[option])

@@ -199,8 +199,8 @@ class Heartbeat(Chore):
                 "django_leasequeue": _get_package_version(),
                 # Since 1, a worker records its schedules in the Declaration table. Since
                 # 2, it replies to a StackRequest. Since 3, its threads share connections.
-                # Since 4, it obeys a global pause.
-                "protocol": 4,
+                # Since 4, it obeys a global pause. Since 5, it obeys LimitKey.
+                "protocol": 5,
             },
         }
 

@@ -10,16 +10,20 @@ from django.db import OperationalError
 from django.test import RequestFactory
 from prometheus_client.parser import text_string_to_metric_families
 
+from django_leasequeue import Rate
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Schedule
+from django_leasequeue.models import Job, LimitKey, Schedule
+from django_leasequeue.monitoring import prometheus
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.views import MetricsView
 from tests.support import documents
 from tests.support.databases.server_programs import find_promtool
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing_statements
+from tests.support.job_rows import claim
 from tests.support.processes import ROOT
 from tests.support.scheduling import create_schedule
+from tests.tasks import add
 
 MONITORING_PAGE = (ROOT / "docs/reference/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
@@ -137,3 +141,23 @@ def test_dashboard_matches_grafana_schema():
     register_default_plugins()
     read = JSONEncoder().encode(Dashboard.from_json(json.loads(DASHBOARD)))
     assert not leaves(json.loads(DASHBOARD)) - leaves(json.loads(read))
+
+
+def test_only_the_first_limits_get_their_own_series(monkeypatch):
+    monkeypatch.setattr(prometheus, "MAX_LABELLED_LIMITS", 2)
+    Job.objects.dispatch_many([add.using(rate=Rate("api", 2, per=60)).spec(1, 2)] * 5)
+    claim()
+    LimitKey.objects.pause("unused")
+    for key in "abc":
+        LimitKey.objects.override(key, 1, per=0)
+    lines = scrape().content.decode().splitlines()
+    assert [line for line in lines if re.match(r"\w+_(limit|keys)", line)] == [
+        'leasequeue_limit_value{key="api",per="60"} 2.0',
+        'leasequeue_limit_usage{key="unused",per="0"} 0.0',
+        'leasequeue_limit_usage{key="api",per="60"} 2.0',
+        'leasequeue_limit_waiting_jobs{key="unused",per="0"} 0.0',
+        'leasequeue_limit_waiting_jobs{key="api",per="60"} 3.0',
+        "leasequeue_omitted_limits 3.0",
+        "leasequeue_paused_keys 1.0",
+        "leasequeue_overridden_limits 3.0",
+    ]

@@ -1,0 +1,86 @@
+"""The form that confirms a pause, a resume, an override or a reset."""
+
+from typing import Any, NamedTuple
+
+from django import forms
+from django.utils.translation import gettext_lazy as _
+
+from django_leasequeue.admin.queues.queue_admin import PauseDetailsForm
+from django_leasequeue.monitoring.limit_advice import OVERRIDE_NOTICE
+from django_leasequeue.utils.validation import MAX_INTEGER
+
+
+class LimitAction(NamedTuple):
+    """A method of `LimitKey.objects`: its arguments after the key, and its texts."""
+
+    fields: tuple[str, ...]
+    label: Any
+    explanation: Any
+    done: Any
+    logged: str
+
+
+ACTIONS = {
+    "pause": LimitAction(
+        ("reason", "until"),
+        _("Pause"),
+        _(
+            "No job with this key starts until the pause ends. Running jobs continue, and new "
+            "jobs wait."
+        ),
+        _("“%(key)s” was paused."),
+        "Paused.",
+    ),
+    "resume": LimitAction(
+        (),
+        _("End the pause"),
+        _(
+            "The waiting jobs start as fast as their limits allow. To let them out slowly, "
+            "override the limit first."
+        ),
+        _("“%(key)s” was resumed."),
+        "Resumed.",
+    ),
+    "override": LimitAction(
+        ("limit", "per", "reason"),
+        _("Override"),
+        OVERRIDE_NOTICE,
+        _("The limit of “%(key)s” was overridden."),
+        "Set the limit to %(limit)s.",
+    ),
+    "reset": LimitAction(
+        ("per",),
+        _("Reset"),
+        _("The jobs obey their own limits again. A pause stays."),
+        _("The limit of “%(key)s” was reset."),
+        "Reset the limit.",
+    ),
+}
+
+
+class LimitForm(forms.Form):
+    """The arguments of one action. The key and the period are hidden if `initial` has them."""
+
+    # Don't strip whitespace, since keys are compared exactly.
+    key = forms.CharField(
+        label=_("Key"),
+        strip=False,
+        help_text=_("A concurrency key, a rate’s key, or task:NAME."),
+        widget=forms.TextInput({"list": "leasequeue-keys"}),
+    )
+    limit = forms.IntegerField(label=_("Limit"), min_value=1, max_value=MAX_INTEGER)
+    per = forms.FloatField(
+        label=_("Period"),
+        min_value=0,
+        required=False,
+        help_text=_("A rate’s period in seconds, or 0 for a concurrency key."),
+    )
+    reason = PauseDetailsForm.base_fields["reason"]
+    until = PauseDetailsForm.base_fields["duration"]
+
+    def __init__(self, action: LimitAction, data: Any, initial: dict[str, str]) -> None:
+        super().__init__(data, initial=initial)
+        self.fields = {name: self.fields[name] for name in ("key", *action.fields)}
+        for name in self.fields.keys() & initial.keys():
+            self.fields[name].widget = forms.HiddenInput()
+            self.fields[name].help_text = ""

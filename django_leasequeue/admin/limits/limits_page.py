@@ -1,0 +1,169 @@
+"""The page that lists the limits, and the page that confirms a change of one."""
+
+from datetime import datetime
+from typing import Any
+
+from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+
+from django_leasequeue.admin import display
+from django_leasequeue.admin.base import ReadOnlyAdmin, discover_tasks, get_job_table
+from django_leasequeue.admin.limits.limit_form import ACTIONS, LimitForm
+from django_leasequeue.admin.limits.limit_links import can_change_limits, get_change_url
+from django_leasequeue.admin.queues.queue_rows import describe_change
+from django_leasequeue.concurrency import get_waiting_line_id
+from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
+from django_leasequeue.models import LimitKey
+from django_leasequeue.monitoring import limit_advice
+from django_leasequeue.monitoring.limit_usage import LimitUsage, read_limits
+from django_leasequeue.tasks import registry
+from django_leasequeue.utils.storable_text import make_storable_text
+from django_leasequeue.utils.time_formats import (
+    format_duration,
+    format_local_time,
+    format_seconds,
+)
+
+MAX_LISTED_LIMITS = 100
+# More than the longest key of a task.
+_MAX_PARAMETER_LENGTH = 300
+
+
+class LimitsPageAdmin(ReadOnlyAdmin):
+    """Adds the page of limits to JobAdmin."""
+
+    def limits_page(self, request: HttpRequest) -> HttpResponse:
+        """List the limits whose key contains `?q=`. `?changed=1` hides the unchanged ones."""
+        self._check_access(request, permission="summary")
+        using = get_job_table().db
+        search = make_storable_text(request.GET.get("q", ""), _MAX_PARAMETER_LENGTH)
+        changed = bool(request.GET.get("changed"))
+        report = read_limits(using, MAX_LISTED_LIMITS, search, only_changed=changed)
+        can_change = can_change_limits(request)
+        context = {
+            **self.get_page_context(request, capfirst(_("limits"))),
+            "search": search,
+            "only_changed": changed,
+            "report": report,
+            "can_change": can_change,
+            "old_workers": limit_advice.describe_old_workers(using),
+            "limits": [
+                self._build_limit_row(usage, report.read_at)
+                | {"links": can_change and self._build_limit_links(usage)}
+                for usage in report.limits
+            ],
+        }
+        return TemplateResponse(request, "admin/leasequeue/limits.html", context)
+
+    def limit_action_page(self, request: HttpRequest, name: str) -> HttpResponse:
+        """Confirm and run an action. The form asks for `?key=` and `?per=` if they are missing."""
+        self._check_access(request, permission="summary")
+        if not can_change_limits(request):
+            raise PermissionDenied
+        if (action := ACTIONS.get(name)) is None:
+            raise Http404
+        initial = {
+            field: make_storable_text(value, _MAX_PARAMETER_LENGTH)
+            for field in ("key", "per")
+            if (value := request.GET.get(field))
+        }
+        data = request.POST if request.method == "POST" else None
+        form, using = LimitForm(action, data, initial), get_job_table().db
+        if form.is_valid():
+            try:
+                return self._change_limit(request, name, **form.cleaned_data)
+            except ValueError as error:
+                form.add_error(None, str(error))
+        key = initial.get("key", "")
+        report = read_limits(using, MAX_LISTED_LIMITS, key)
+        discover_tasks()
+        task_keys = [TASK_KEY_PREFIX + task for task in registry.get_task_names()]
+        crumb = capfirst(_("limits")), self._url("job_limits")
+        context = {
+            **self.get_page_context(request, str(action.label), crumb),
+            "action": action,
+            "form": form,
+            "key": display.truncate_and_escape(key),
+            "is_task_override": name == "override" and key in task_keys,
+            "old_workers": limit_advice.describe_old_workers(using),
+            "report": report,
+            "limits": [
+                self._build_limit_row(usage, report.read_at)
+                for usage in report.limits
+                if usage.name == key
+                if initial.get("per") in (None, str(usage.per or 0))
+            ],
+            "suggested": not key
+            and dict.fromkeys([*(usage.name for usage in report.limits), *task_keys]),
+        }
+        return TemplateResponse(request, "admin/leasequeue/limit_action.html", context)
+
+    def _change_limit(
+        self, request: HttpRequest, name: str, key: str, **arguments: Any
+    ) -> HttpResponse:
+        jobs, action = get_job_table(), ACTIONS[name]
+        if name == "override" and arguments["per"] is None:
+            arguments["per"] = limit_advice.get_default_period(jobs, key)
+        change = getattr(LimitKey.objects.using(jobs.db), name)
+        if change(key, **arguments, by=request.user.get_username()):
+            per = arguments.get("per")
+            row = LimitKey(pk=get_waiting_line_id(key, per), key=key)
+            period = f" Period: {format_seconds(per)} s." if per else ""
+            self.log_change(request, row, action.logged % arguments + period)
+            self.message_user(request, action.done % {"key": key}, messages.SUCCESS)
+        else:
+            self.message_user(request, _("Nothing was changed."), messages.WARNING)
+        if name in ("pause", "override") and (
+            warning := limit_advice.describe_unknown_key(jobs, key)
+        ):
+            self.message_user(request, warning, messages.WARNING)
+        return HttpResponseRedirect(self._url("job_limits", q=key))
+
+    def _build_limit_row(self, usage: LimitUsage, now: datetime) -> dict[str, Any]:
+        pause, override, at = usage.pause, usage.override, usage.through_at
+        own = usage.describe_own_limits(display.format_count)
+        return {
+            "usage": usage,
+            "name": display.truncate_name(usage.task or usage.key),
+            "task_url": usage.task and self._url("job_task", name=usage.task),
+            "period": usage.per and _format_period(usage.per),
+            "limit": display.format_count(usage.limit or 0) if override else own,
+            "own_limits": override and own,
+            "used": display.format_count(usage.usage),
+            "waiting": display.format_count(usage.waiting),
+            "through": at
+            and display.render_time_tag(
+                at, format_duration((at - now).total_seconds()), format_local_time(at)
+            ),
+            "pause": pause
+            and describe_change(
+                pause.paused_at, pause.paused_by, pause.reason, pause.resumes_at
+            ),
+            "override": override
+            and describe_change(
+                override.overridden_at, override.overridden_by, override.override_reason
+            ),
+        }
+
+    def _build_limit_links(self, usage: LimitUsage) -> list[tuple[Any, str]]:
+        names = ["resume" if usage.pause else "pause", "override"]
+        return [
+            (
+                ACTIONS[name].label,
+                get_change_url(self.admin_site.name, name, usage.name, usage.per),
+            )
+            for name in [*names, *(["reset"] if usage.override else [])]
+            # Without a known limit, the link couldn't say which one to override.
+            if name != "override" or usage.kind
+        ]
+
+
+def _format_period(seconds: float) -> str:
+    """Format a rate's period without rounding it to minutes."""
+    if seconds % 60 or (seconds > 48 * 3600 and seconds % 3600):
+        return _("%(number)s s") % {"number": format_seconds(seconds)}
+    return format_duration(seconds)

@@ -1,0 +1,63 @@
+"""Tell an operator what a pause or an override does, and why it may have no effect."""
+
+from django.db.models import QuerySet
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
+from django_leasequeue.live_limits.changes import resolve_key
+from django_leasequeue.live_limits.periods import find_known_periods
+from django_leasequeue.models import Job, Worker
+from django_leasequeue.models.worker import get_protocol
+from django_leasequeue.tasks import registry
+
+OVERRIDE_NOTICE = gettext_lazy(
+    "An override replaces the limits of all jobs with this key, and lasts until it is reset, "
+    "also across deploys. Raising a limit of 1 ends mutual exclusion."
+)
+# The first "protocol" in Worker.versions whose workers read LimitKey.
+_MIN_WORKER_PROTOCOL = 5
+_MAX_NAMED_WORKERS = 5
+_MAX_RECENT_JOBS = 1000
+
+
+def describe_old_workers(using: str) -> str:
+    """Return a warning if a live worker ignores pauses and overrides, or else ""."""
+    live = Worker.objects.using(using).live().values_list("name", "versions")
+    old = [name for name, v in live if get_protocol(v) < _MIN_WORKER_PROTOCOL]
+    if old[_MAX_NAMED_WORKERS:]:
+        old[_MAX_NAMED_WORKERS:] = ["…"]
+    text = _(
+        "Workers of an earlier release ignore overrides, and pauses of keys and tasks: "
+        "%(names)s"
+    )
+    return text % {"names": ", ".join(old)} if old else ""
+
+
+def describe_unknown_key(jobs: QuerySet[Job], key: str) -> str:
+    """Return a warning if the key is probably misspelt, or else "".
+
+    Raise ValueError for an invalid key.
+    """
+    (name, task), *_aliases = resolve_key(key).items()
+    recent_tasks = jobs.order_by("-pk").values_list("task", flat=True)
+    if task and (registry.find(task) or task in recent_tasks[:_MAX_RECENT_JOBS]):
+        return ""
+    if find_known_periods(jobs, name):
+        return ""
+    if registry.find(key):
+        text = _("To name the task, write “%(key)s”.")
+        return text % {"key": TASK_KEY_PREFIX + key}
+    text = _(
+        "No task, setting or recent job has the key “%(key)s”. Check the spelling."
+    )
+    return text % {"key": key}
+
+
+def get_default_period(jobs: QuerySet[Job], key: str) -> float | None:
+    """Return the `per` for an override that names none.
+
+    It is 0 if no limit of the key is known, since override() would otherwise repeat
+    describe_unknown_key() as a Python warning.
+    """
+    return None if find_known_periods(jobs, next(iter(resolve_key(key)))) else 0

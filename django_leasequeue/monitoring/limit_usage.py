@@ -1,0 +1,312 @@
+"""List the limits that are in use, paused or overridden. No locks are taken.
+
+Waiting jobs are counted from their own rows. The entries of a waiting line outlast a
+cancel, and a job with several limits needn't be in the line of each.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from math import gcd
+from typing import Any, NamedTuple
+
+from django.db.models import ExpressionWrapper, F, QuerySet, TextField
+
+from django_leasequeue import db
+from django_leasequeue.concurrency import (
+    Limit,
+    get_waiting_line_id,
+    parse_limits,
+    slots,
+)
+from django_leasequeue.concurrency.limit_keys import (
+    FOREVER,
+    IS_ACTIVE,
+    IS_PAUSED,
+    TASK_KEY_PREFIX,
+    get_task_key,
+    is_attached,
+    limit_keys_queryset,
+)
+from django_leasequeue.concurrency.line_rows import USED_AT_PRECISION_MICROS
+from django_leasequeue.concurrency.window import (
+    MICROS_PER_SECOND,
+    RateWindow,
+    datetime_to_micros,
+    micros_to_datetime,
+)
+from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
+from django_leasequeue.fields import decode_json_column
+from django_leasequeue.live_limits.task_keys import get_task_names
+from django_leasequeue.models import Job, LimitKey
+from django_leasequeue.monitoring.current import scan_running_jobs
+from django_leasequeue.states import Blocked, Status
+from django_leasequeue.tasks import registry
+
+# Maximum number of rows that each query reads.
+MAX_ROWS_TO_READ = 100_000
+# The number of the newest jobs that are searched for the value of an idle limit.
+_MAX_RECENT_JOBS = 1000
+# `limits` is read as text, so that equal values are parsed only once.
+_LIMIT_COLUMNS = (
+    "concurrency_key",
+    "concurrency_limit",
+    ExpressionWrapper(F("limits"), TextField()),
+)
+
+
+@dataclass(slots=True)
+class LimitUsage:
+    """The state of one concurrency key, rate or task."""
+
+    key: str
+    per: float | None
+    # The task's name, if the key is that of a task.
+    task: str = ""
+    # The values that the jobs were dispatched with.
+    own_limits: set[int] = field(default_factory=set)
+    # The running jobs, or for a rate the cost in its window.
+    usage: int = 0
+    # The number of waiting jobs by their cost.
+    costs: Counter[int] = field(default_factory=Counter)
+    # When a rate will let the last waiting job start.
+    through_at: datetime | None = None
+    pause: LimitKey | None = None
+    override: LimitKey | None = None
+
+    @property
+    def name(self) -> str:
+        """The key as `LimitKey.objects` takes it. A task's key may be shortened."""
+        return TASK_KEY_PREFIX + self.task if self.task else self.key
+
+    @property
+    def kind(self) -> str | None:
+        """Return "task", "rate", "concurrency", or None for a paused key without jobs."""
+        if self.task or self.per:
+            return "task" if self.task else "rate"
+        return "concurrency" if self.limit else None
+
+    @property
+    def limit(self) -> int | None:
+        """The override, or else the highest of the jobs' own values."""
+        if self.override:
+            return self.override.limit
+        return max(self.own_limits, default=None)
+
+    @property
+    def waiting(self) -> int:
+        return self.costs.total()
+
+    def describe_own_limits(self, format_number: Callable[[int], str]) -> str:
+        """Return the jobs' own value, the range of their values, or "" if none is known."""
+        values = sorted(self.own_limits)
+        return "–".join(map(format_number, values[:1] + values[1:][-1:]))
+
+
+class LimitReport(NamedTuple):
+    """The result of read_limits(). `is_complete` is False if not all rows were read."""
+
+    limits: list[LimitUsage]
+    omitted_count: int
+    paused_count: int
+    overridden_count: int
+    is_complete: bool
+    read_at: datetime
+
+
+def read_limits(
+    using: str, count: int, search: str = "", *, only_changed: bool = False
+) -> LimitReport:
+    """Return up to `count` limits whose key contains `search`.
+
+    An exact match comes first, then the paused keys, then those with the most waiting
+    jobs. With `only_changed`, a limit must be paused or overridden.
+    """
+    reader = _Reader(using)
+    reader.read()
+    paused, overridden, term = reader.paused, reader.overridden, search.casefold()
+    name = search.removeprefix(TASK_KEY_PREFIX)
+    exact = search if name == search else get_task_key(name)
+    matches = [
+        usage
+        for pair, usage in reader.found.items()
+        if term in usage.key.casefold() or usage.key == exact
+        if not only_changed or usage.key in paused or pair in overridden
+    ]
+    matches.sort(
+        key=lambda usage: (
+            usage.key != exact,
+            usage.key not in paused,
+            -usage.waiting,
+            (usage.key, usage.per) not in overridden,
+            usage.key,
+            usage.per or 0,
+        )
+    )
+    reader.add_details(matches[:count])
+    return LimitReport(
+        matches[:count],
+        len(matches[count:]),
+        len(paused),
+        len(overridden),
+        reader.is_complete,
+        reader.now,
+    )
+
+
+class _Reader:
+    """Reads enough of all limits to sort them, and then the details of a few."""
+
+    def __init__(self, using: str) -> None:
+        self.jobs = Job.objects.using(using).order_by()
+        self.now = db.database_now(using)
+        self.is_complete = True
+        self.found: dict[tuple[str, float | None], LimitUsage] = {}
+        self.paused: set[str] = set()
+        self.overridden: set[tuple[str, float | None]] = set()
+        # The NAME of each paused or overridden key "task:NAME".
+        self.task_names: dict[str, str] = {}
+        self.running_by_task = Counter[str]()
+
+    def read(self) -> None:
+        changes = limit_keys_queryset(self.jobs).filter(IS_ACTIVE)
+        for key, per, task, limit, is_paused in self._fetch(
+            changes.annotate(is_paused_now=IS_PAUSED).values_list(
+                "key", "per", "task", "limit", "is_paused_now"
+            )
+        ):
+            if task:
+                self.task_names[key] = task
+            if is_paused:
+                self.paused.add(key)
+            if limit:
+                self.overridden.add((key, per))
+                self._get(key, per)
+        with db.force_index_scans(self.jobs.db):
+            self._count_waiting_jobs()
+            self._count_running_jobs()
+        rates = slots.waiting_lines_queryset(self.jobs).filter(per__isnull=False)
+        margin = USED_AT_PRECISION_MICROS / MICROS_PER_SECOND
+        for key, per, at in self._fetch(rates.values_list("key", "per", "used_at")):
+            if (self.now - at).total_seconds() < per + margin:
+                self._get(key, per)
+        for key in self.paused - {key for key, _ in self.found}:
+            self._get(key, None)
+
+    def add_details(self, limits: list[LimitUsage]) -> None:
+        if any(not usage.own_limits for usage in limits):
+            self._read_recent_limits()
+        ids = {
+            get_waiting_line_id(usage.key, per)
+            for usage in limits
+            for per in (usage.per, None)
+        }
+        changes = db.filter_by_ids(limit_keys_queryset(self.jobs), ids)
+        rows = {(row.key, row.per): row for row in changes}
+        lines = db.filter_by_ids(slots.waiting_lines_queryset(self.jobs), ids)
+        starts = dict(lines.values_list("pk", "starts"))
+        now = datetime_to_micros(self.now)
+        for usage in limits:
+            row = rows.get((usage.key, None))
+            if row and row.paused_until and row.paused_until > self.now:
+                usage.pause = row
+            if (row := rows.get((usage.key, usage.per))) and row.limit:
+                usage.override = row
+            if usage.per:
+                stored = starts.get(get_waiting_line_id(usage.key, usage.per), [])
+                usage.usage = RateWindow(stored, usage.per, now).usage
+                if self.is_complete:
+                    usage.through_at = _estimate_last_start(usage, stored, self.now)
+                continue
+            task = self.task_names.get(usage.key)
+            if task and (usage.task or registry.find(task)):
+                # This includes the jobs that started before the key was attached.
+                counts = [self.running_by_task[name] for name in get_task_names(task)]
+                usage.task, usage.usage = task, sum(counts)
+
+    def _count_waiting_jobs(self) -> None:
+        for_slot = self.jobs.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
+        for_slot = db.force_index(for_slot, db.AWAITS_SLOT_INDEX_NAME)
+        in_line = db.force_index(self.jobs, "leasequeue_claim").filter(
+            status=Status.PENDING,
+            blocked=Blocked.AWAITS_TURN_IN_LINE,
+            limits__isnull=False,
+        )
+        for jobs in (
+            for_slot.order_by("concurrency_key", "queue", *CLAIM_ORDER),
+            in_line.order_by("suspect", "queue", "priority", *LANE_ORDER),
+        ):
+            rows = self._fetch(jobs.values_list(*_LIMIT_COLUMNS))
+            for limits, count in _group_by_limits(rows):
+                # A paused job doesn't compete for its other limits.
+                paused = [limit for limit in limits if limit.key in self.paused]
+                for limit in paused or limits:
+                    if usage := self._record(limit):
+                        usage.costs[limit.cost] += count
+
+    def _count_running_jobs(self) -> None:
+        jobs = scan_running_jobs(self.jobs, processing_until__gt=db.DatabaseNow())
+        rows = self._fetch(jobs.values_list("task", *_LIMIT_COLUMNS))
+        self.running_by_task.update(row[0] for row in rows)
+        for limits, count in _group_by_limits(row[1:] for row in rows):
+            for limit in limits:
+                if usage := self._record(limit):
+                    usage.usage += count
+
+    def _read_recent_limits(self) -> None:
+        """Take the values of the limits without a waiting or running job from other jobs."""
+        newest = self.jobs.order_by("-pk").values_list(*_LIMIT_COLUMNS)
+        for limits, _ in _group_by_limits(newest[:_MAX_RECENT_JOBS]):
+            for limit in limits:
+                usage = self.found.get((limit.key, limit.per))
+                if usage and not usage.own_limits:
+                    self._record(limit)
+
+    def _record(self, limit: Limit) -> LimitUsage | None:
+        """Note a job's limit. Return None for a task's key that no longer applies."""
+        if not is_attached(limit):
+            usage = self._get(limit.key, limit.per)
+            usage.own_limits.add(limit.limit)
+            return usage
+        if limit.key not in self.task_names:
+            return None
+        usage = self._get(limit.key, None)
+        usage.task = self.task_names[limit.key]
+        return usage
+
+    def _get(self, key: str, per: float | None) -> LimitUsage:
+        if (key, per) not in self.found:
+            self.found[key, per] = LimitUsage(key, per)
+        return self.found[key, per]
+
+    def _fetch(self, rows: QuerySet[Any, Any]) -> list[Any]:
+        found = list(rows[: MAX_ROWS_TO_READ + 1])
+        self.is_complete &= len(found) <= MAX_ROWS_TO_READ
+        return found[:MAX_ROWS_TO_READ]
+
+
+def _group_by_limits(rows: Iterable[Any]) -> Iterator[tuple[list[Limit], int]]:
+    """Yield (limits, number of jobs), given the _LIMIT_COLUMNS of each job."""
+    for (key, limit, text), count in Counter(rows).items():
+        if text is not None:
+            yield parse_limits(decode_json_column(text)), count
+        elif key is not None:
+            yield [Limit(key, limit or 1)], count
+
+
+def _estimate_last_start(
+    rate: LimitUsage, starts: list[list[int]], now: datetime
+) -> datetime | None:
+    """Return the earliest time at which a rate can have started all its waiting jobs."""
+    since = (rate.pause and rate.pause.paused_until) or now
+    if not (rate.costs and rate.limit and rate.per) or since == FOREVER:
+        return None
+    costs = [(min(cost, rate.limit), count) for cost, count in rate.costs.items()]
+    # Equal costs may leave a part of the limit unused in every period.
+    usable = rate.limit - rate.limit % gcd(*(cost for cost, _ in costs))
+    periods, rest = divmod(sum(cost * count for cost, count in costs) - 1, usable)
+    window = RateWindow(starts, rate.per, datetime_to_micros(since))
+    at = window.get_next_start_time(rate.limit - rest)
+    at += round(periods * rate.per * MICROS_PER_SECOND)
+    return micros_to_datetime(min(at, datetime_to_micros(FOREVER)))
