@@ -275,6 +275,10 @@ class AdminUrlBuilder:
         """Return the URL of a task's page."""
         return self._url(Job, "task", name=name) if self.can_view_summaries else ""
 
+    def limits_url(self, **query: Any) -> str:
+        """Return the URL of the list of limits."""
+        return self._url(Job, "limits", **query) if self.can_view_summaries else ""
+
     def group_url(self, label: str) -> str:
         """Return the URL of a group's page."""
         if not self.can_view_summaries:
@@ -305,11 +309,11 @@ def _highlight_one_sidebar_entry(apps: list[dict[str, Any]], path: str) -> None:
     below the job list. With an empty query, the list's URL no longer matches.
     """
     entries = [entry for app in apps for entry in app.get("models", [])]
-    if any(entry.get("admin_url") == path for entry in entries):
-        for entry in entries:
-            url = entry.get("admin_url")
-            if url and url != path and path.startswith(url):
-                entry["admin_url"] = f"{url}?"
+    matches = [
+        e for e in entries if e.get("admin_url") and path.startswith(e["admin_url"])
+    ]
+    for entry in sorted(matches, key=lambda entry: len(entry["admin_url"]))[:-1]:
+        entry["admin_url"] += "?"
 
 
 def can_view_summaries(site: admin.AdminSite, request: HttpRequest) -> bool:
@@ -369,5 +373,6 @@ if TYPE_CHECKING:
         live_worker_id: int | None
         relations: list[tuple[str, Any]]
         paused_queues: Container[str]
+        paused_key: str | None
 else:
     AnnotatedJob = Job

@@ -22,6 +22,7 @@ from django.db.models import (
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import (
+    Limit,
     line_entries,
     parse_limits,
     slots,
@@ -44,28 +45,29 @@ _LATEST_MICROS = datetime_to_micros(datetime(9999, 1, 1, tzinfo=UTC))
 
 
 def estimate_start(
-    rows: QuerySet[Job], job: Job, since: datetime
+    rows: QuerySet[Job], job: Job, since: datetime, limits: list[Limit], passed: Q
 ) -> dict[str, Any] | None:
     """Return the data of the cause "rate_backlog", or None if no backlog delays the job.
 
-    `since` is the time from which the job's queue can start jobs.
+    `since` is the time from which no pause holds the job back, and `limits` are its limits
+    in force. `passed` selects the jobs that don't delay it.
     """
-    rates = {
-        rate.waiting_line_id: rate for rate in parse_limits(job.limits) if rate.per
-    }
+    rates = {rate.waiting_line_id: rate for rate in limits if rate.per}
     if not rates:
         return None
     # Read the starts first. Otherwise a job that starts meanwhile would count twice.
     lines = db.filter_by_ids(slots.waiting_lines_queryset(rows), rates)
     starts = dict(lines.values_list("pk", "starts"))
-    ahead, more = _find_jobs_ahead(rows, job)
+    ahead, more = _find_jobs_ahead(rows, job, passed)
 
     def get_start(pk: int) -> datetime:
         _, limit, per, cost = rates[pk]
         assert per is not None
+        # A job that costs more than the limit in force starts alone.
+        costs = [min(other, limit) for other in ahead[pk]]
         # Equal costs may leave a part of the limit unused in every period.
-        usable = limit - limit % gcd(cost, *ahead[pk])
-        periods, rest = divmod(sum(ahead[pk]) + cost - 1, usable)
+        usable = limit - limit % gcd(cost, *costs)
+        periods, rest = divmod(sum(costs) + cost - 1, usable)
         window = RateWindow(starts.get(pk, []), per, datetime_to_micros(since))
         at = window.get_next_start_time(limit - rest) + round(periods * per * 1e6)
         return micros_to_datetime(min(at, _LATEST_MICROS))
@@ -76,7 +78,7 @@ def estimate_start(
 
 
 def _find_jobs_ahead(
-    rows: QuerySet[Job], job: Job
+    rows: QuerySet[Job], job: Job, passed: Q
 ) -> tuple[dict[int, list[int]], bool]:
     """Return the costs of the jobs ahead in the job's queue, and whether there may be more.
 
@@ -84,7 +86,7 @@ def _find_jobs_ahead(
     """
     found: list[tuple[Any, ...]] = []
     with force_index_scans(rows.db):
-        for candidates in _iter_candidates(rows, job):
+        for candidates in _iter_candidates(rows, job, passed):
             found += candidates[: MAX_JOBS_TO_READ - len(found)]
     ahead: dict[int, list[int]] = defaultdict(list)
     costs_by_share: dict[tuple[int, str], list[int]] = defaultdict(list)
@@ -106,7 +108,9 @@ def _find_jobs_ahead(
     return ahead, len(found) == MAX_JOBS_TO_READ
 
 
-def _iter_candidates(rows: QuerySet[Job], job: Job) -> Iterator[QuerySet[Model, Any]]:
+def _iter_candidates(
+    rows: QuerySet[Job], job: Job, passed: Q
+) -> Iterator[QuerySet[Model, Any]]:
     """Yield a query per index range, for each job's id and, if it may be ahead, its limits.
 
     Until `job` has a turn, any due job of another share may pass it. Rows then also have
@@ -122,7 +126,8 @@ def _iter_candidates(rows: QuerySet[Job], job: Job) -> Iterator[QuerySet[Model, 
     higher = Q(priority__gt=job.priority, run_at__lte=db.DatabaseNow())
     # As a filter, this condition could make the database read any number of rows.
     limits = Case(
-        When(pending & (higher | earlier), then="limits"), output_field=TextField()
+        When(pending & (higher | earlier) & ~passed, then="limits"),
+        output_field=TextField(),
     )
     share = Case(When(same_priority, then="share"), output_field=TextField())
     columns: list[Any] = [limits, share, "share_weight"] if awaits_turn else [limits]

@@ -29,7 +29,7 @@ from django_leasequeue.management.arguments import (
     validate_queue_name_argument,
 )
 from django_leasequeue.management.terminal import TerminalWriter, to_json
-from django_leasequeue.models import Job, Queue
+from django_leasequeue.models import Job, LimitKey, Queue
 from django_leasequeue.queues.queue_selection import (
     get_unknown_queue_warnings,
 )
@@ -125,18 +125,26 @@ def filter_jobs(
             if not statuses or not FINAL.issuperset(statuses):
                 ended |= Q(finished_at=None, **{f"created_at__{lookup}": at})
             jobs = jobs.filter(ended)
-    if PendingState.READY in states and PendingState.PAUSED not in states:
-        _warn_about_paused_jobs(context, jobs)
+    if PendingState.PAUSED not in states:
+        _warn_about_paused_jobs(context, jobs, states)
     return jobs.filter(reduce(or_, map(get_filter_for_pending_state, states), Q()))
 
 
-def _warn_about_paused_jobs(context: CommandContext, jobs: QuerySet[Job]) -> None:
-    paused = jobs.filter(get_filter_for_pending_state(PendingState.PAUSED))
-    if Queue.objects.using(jobs.db).paused().exists() and paused.exists():
-        context.stderr.write_text(
-            "--state ready leaves out the due jobs of paused queues. Select them with "
-            "--state paused."
-        )
+def _warn_about_paused_jobs(
+    context: CommandContext, jobs: QuerySet[Job], states: list[str]
+) -> None:
+    if PendingState.READY not in states and PendingState.BLOCKED not in states:
+        return
+    if LimitKey.objects.using(jobs.db).paused().exists():
+        text = "--state leaves out the due jobs of paused tasks, keys and queues."
+    elif (
+        PendingState.READY in states and Queue.objects.using(jobs.db).paused().exists()
+    ):
+        text = "--state ready leaves out the due jobs of paused queues."
+    else:
+        return
+    if jobs.filter(get_filter_for_pending_state(PendingState.PAUSED)).exists():
+        context.stderr.write_text(f"{text} Select them with --state paused.")
 
 
 def get_error_filter(context: CommandContext) -> ErrorFilter:

@@ -177,7 +177,7 @@ def test_every_cause_is_known_to_describe_other_jobs_or_not():
         *("expired", "due_later", "retry_later", "unknown_task", "sleeping"),
         *("awaits_signal", "in_loop", "signal_stored", "read_only", "queue_paused"),
         *("no_worker", "queue_not_taken", "task_missing", "worker_halted"),
-        *("rate_limited", "in_line", "runs_alone"),
+        *("rate_limited", "in_line", "runs_alone", "key_paused"),
     }
 
 

@@ -32,7 +32,7 @@ from django_leasequeue.admin.job_list.job_range import (
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.jobs.why.obstacles import PendingState
-from django_leasequeue.models import Job, Queue
+from django_leasequeue.models import Job, LimitKey, Queue
 from django_leasequeue.private_api.querysets import get_ordering
 from django_leasequeue.queues.queue_pauses import PausedQueues
 from django_leasequeue.states import Status
@@ -333,6 +333,13 @@ class JobChangeList(OnlyListedFieldsChangeList):
             )
             if has_pause:
                 notes.append(_("Due jobs of paused queues are listed under “Paused”."))
+        if (
+            filters.state in (PendingState.READY, PendingState.BLOCKED)
+            and LimitKey.objects.using(self.queryset.db).paused().exists()
+        ):
+            notes.append(
+                _("Due jobs of paused tasks and keys are listed under “Paused”.")
+            )
         return notes
 
     @property

@@ -24,7 +24,7 @@ from django_leasequeue.jobs.why.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
-from django_leasequeue.models import GroupWait, Job, Queue
+from django_leasequeue.models import GroupWait, Job, LimitKey, Queue
 from django_leasequeue.monitoring.backlog import sample_pending_ids
 from django_leasequeue.monitoring.errors.error_candidates import (
     find_failed_jobs,
@@ -376,8 +376,14 @@ def _find_pending_job_ids(
     names = []
     if filters.state != PendingState.BLOCKED:
         names = get_queue_names(jobs) if filters.queue is None else [filters.queue]
-    queues = _select_queues_for_state(names, filters.state, jobs.db)
-    includes_blocked = filters.state in (None, PendingState.BLOCKED)
+    # The jobs of a paused key or task are in any queue, and mostly marked as blocked.
+    includes_paused_keys = (
+        filters.state == PendingState.PAUSED
+        and LimitKey.objects.using(jobs.db).paused().exists()
+    )
+    state = None if includes_paused_keys else filters.state
+    queues = _select_queues_for_state(names, state, jobs.db)
+    includes_blocked = state in (None, PendingState.BLOCKED)
     for index, ranges in get_pending_index_ranges(queues).items():
         if index == "leasequeue_claim":
             ids, is_complete = _read_job_ids_from_index(

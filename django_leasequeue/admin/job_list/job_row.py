@@ -14,6 +14,7 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY, render_time_tag
 from django_leasequeue.admin.job_list.short_arguments import load_short_arguments
+from django_leasequeue.concurrency.limit_keys import get_task_key
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.history import get_run_duration
 from django_leasequeue.jobs.errors.error_filter import read_last_errors
@@ -25,6 +26,8 @@ from django_leasequeue.jobs.why.obstacles import (
     get_time_job_became_ready,
     is_retrying,
 )
+from django_leasequeue.jobs.why.paused_keys import find_paused_keys, hide_attached_key
+from django_leasequeue.live_limits.task_keys import get_task_keys
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.queues.queue_pauses import PausedQueues
 from django_leasequeue.states import Status
@@ -71,7 +74,7 @@ def prefetch_row_data(
     live = dict(workers.live().values_list("name", "pk"))
     for job in running:
         job.live_worker_id = live.get(job.worker)
-    prefetch_paused_queues(list(jobs), jobs.db)
+    prefetch_pauses(list(jobs), jobs.db)
     ids = [job.pk for job in jobs] if can_view_data else []
     arguments = load_short_arguments(ids, jobs.db)
     for job in jobs:
@@ -79,12 +82,17 @@ def prefetch_row_data(
         job.short_arguments = arguments.get(job.pk, REDACTED_PLACEHOLDER)
 
 
-def prefetch_paused_queues(jobs: Collection[AnnotatedJob], using: str) -> None:
-    """Set `paused_queues` on the jobs. No query is made unless one of them is pending."""
-    has_pending = any(job.status == Status.PENDING for job in jobs)
-    paused = PausedQueues(Queue.objects.using(using).paused()) if has_pending else ()
+def prefetch_pauses(jobs: Collection[AnnotatedJob], using: str) -> None:
+    """Set `paused_queues` and `paused_key` on the jobs, and hide attached task keys.
+
+    No query is made unless one of the jobs is pending.
+    """
+    pending = [job for job in jobs if job.status == Status.PENDING]
+    paused = PausedQueues(Queue.objects.using(using).paused()) if pending else ()
+    keys = find_paused_keys(Job.objects.using(using), pending)
     for job in jobs:
-        job.paused_queues = paused
+        job.paused_queues, job.paused_key = paused, keys.get(job.pk)
+        hide_attached_key(job)
 
 
 def render_status(job: AnnotatedJob) -> str:
@@ -94,7 +102,7 @@ def render_status(job: AnnotatedJob) -> str:
     "Blocked".
     """
     if job.status == Status.PENDING:
-        state = get_pending_state(job, job.read_at, job.paused_queues)
+        state = get_pending_state(job, job.read_at, job.paused_queues, job.paused_key)
         assert state is not None
         return display.render_status_badge(job.status, state.label)
     return display.render_status_badge(job.status)
@@ -152,8 +160,14 @@ def _iter_state_details(job: AnnotatedJob) -> Iterator[str]:
             yield display.render_clipped(_("cancel requested"), "leasequeue-cancelled")
     elif job.current_wait is not None:
         yield display.render_clipped(remove_kind_prefix(job.current_wait))
-    elif Obstacle.NO_FREE_SLOT in obstacles:
-        yield display.render_clipped(f"{_('concurrency key')} {job.concurrency_key}")
+    elif Obstacle.NO_FREE_SLOT in obstacles and not job.paused_key:
+        key = job.concurrency_key or get_task_key(job.task)
+        yield display.render_clipped(f"{_('concurrency key')} {key}")
+    if job.paused_key:
+        text = _("key %s is paused") % job.paused_key
+        if job.paused_key in get_task_keys(job.task):
+            text = _("task is paused")
+        yield display.render_clipped(text, "leasequeue-cancelled")
     if Obstacle.QUEUE_PAUSED in obstacles:
         yield display.render_clipped(_("queue is paused"), "leasequeue-cancelled")
 
@@ -200,6 +214,8 @@ def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
     obstacles = get_obstacles(job, now)
     if Obstacle.NOT_DUE in obstacles:
         text = _("due in %(span)s") % {"span": _format_interval(now, due)}
+    elif job.paused_key:
+        text = _("due for %(span)s") % {"span": _format_interval(due, now)}
     elif obstacles:
         text = _MESSAGES_BY_WAIT_REASON[obstacles[0]] % {
             "span": _format_interval(due, now)

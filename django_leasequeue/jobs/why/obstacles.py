@@ -19,6 +19,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.dedup import job_has_expired
+from django_leasequeue.jobs.why.paused_keys import has_paused_key
 from django_leasequeue.queues.queue_pauses import in_paused_queues
 from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status, StepKind
 from django_leasequeue.steps.reports import current_wait_expression
@@ -53,7 +54,7 @@ class PendingState(TextChoices):
 
     # The job is due and is only waiting for a worker.
     READY = "ready", _("Ready")
-    # The job would be ready, but its queue is paused.
+    # The job would be ready but its queue is paused, or it is due and its task or key is.
     PAUSED = "paused", _("Paused")
     # The job's first attempt isn't due yet.
     SCHEDULED = "scheduled", _("Scheduled")
@@ -74,6 +75,12 @@ _OBSTACLE_BY_BLOCKED_COLUMN_VALUE: dict[int, Obstacle] = {
     Blocked.AWAITS_GROUP_WITH_LIMITS: Obstacle.AWAITS_GROUP,
     Blocked.AWAITS_JOBS: Obstacle.AWAITS_PREDECESSORS,
 }
+# The values of `blocked` with which a job can wait for a paused key.
+_PAUSABLE_STATES = (
+    *NOT_BLOCKED_STATES,
+    Blocked.AWAITS_SLOT,
+    Blocked.AWAITS_TURN_IN_LINE,
+)
 _BLOCKED_STATE_OBSTACLES = frozenset(
     {*_OBSTACLE_BY_BLOCKED_COLUMN_VALUE.values(), Obstacle.UNKNOWN}
 )
@@ -105,11 +112,19 @@ def get_obstacles(
 
 
 def get_pending_state(
-    job: JobWithCurrentWait, now: datetime, paused_queues: Container[str]
+    job: JobWithCurrentWait,
+    now: datetime,
+    paused_queues: Container[str],
+    paused_key: str | None = None,
 ) -> PendingState | None:
-    """Return the state of a pending job, or None if the job isn't pending."""
+    """Return the state of a pending job, or None if the job isn't pending.
+
+    `paused_key` is the job's entry in the result of find_paused_keys().
+    """
     if job.status != Status.PENDING:
         return None
+    if paused_key and job.blocked in _PAUSABLE_STATES and job.run_at <= now:
+        return PendingState.PAUSED
     obstacles = get_obstacles(job, now, paused_queues)
     if _BLOCKED_STATE_OBSTACLES.intersection(obstacles):
         return PendingState.BLOCKED
@@ -131,16 +146,20 @@ def is_retrying(job: JobWithCurrentWait, now: datetime) -> bool:
 def get_filter_for_pending_state(state: str) -> Q:
     """Return a filter for the jobs in the given state."""
     pending = Q(status=Status.PENDING)
+    is_due = Q(run_at__lte=db.DatabaseNow())
     if state == PendingState.BLOCKED:
         # List the values instead of negating NOT_BLOCKED_STATES, so that an index can be used.
-        return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_COLUMN_VALUE))
-    not_blocked = pending & Q(blocked__in=NOT_BLOCKED_STATES)
+        blocked = pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_COLUMN_VALUE))
+        return blocked & ~(Q(blocked__in=_PAUSABLE_STATES) & is_due & has_paused_key())
+    not_blocked = Q(blocked__in=NOT_BLOCKED_STATES)
     if state in (PendingState.READY, PendingState.PAUSED):
         # A subquery is evaluated in the database of the queryset that it filters.
         queues = apps.get_model("leasequeue", "Queue").objects.paused()
         paused = in_paused_queues(queues)
-        due = not_blocked & Q(run_at__lte=db.DatabaseNow())
-        return due & (paused if state == PendingState.PAUSED else ~paused)
+        if state == PendingState.READY:
+            return pending & not_blocked & is_due & ~paused & ~has_paused_key()
+        due = pending & Q(blocked__in=_PAUSABLE_STATES) & is_due
+        return due & ((not_blocked & paused) | has_paused_key())
     wait_kind = current_wait_expression("kind")
     if state in (PendingState.SLEEPING, PendingState.AWAITS_SIGNAL):
         kind = StepKind.SLEEP if state == PendingState.SLEEPING else StepKind.SIGNAL

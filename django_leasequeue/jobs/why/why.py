@@ -6,9 +6,11 @@ data, and has the causes that several explanations share.
 
 from __future__ import annotations
 
+import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from django.db import router
 from django.db.models import Q, QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -17,9 +19,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import (
     Limit,
     backlog,
-    get_job_limits,
     line_rows,
-    parse_limits,
     slots,
 )
 from django_leasequeue.db.claim_order import due_earlier_condition
@@ -38,7 +38,9 @@ from django_leasequeue.jobs.why.causes import (
     summarize_error,
 )
 from django_leasequeue.jobs.why.obstacles import Obstacle, get_obstacles
+from django_leasequeue.jobs.why.paused_keys import has_paused_key
 from django_leasequeue.jobs.why.sentences import Sentence
+from django_leasequeue.live_limits.task_keys import get_task_keys
 from django_leasequeue.queues.queue_pauses import describe_global_pause
 from django_leasequeue.queues.thread_usage import describe_halt
 from django_leasequeue.shares.due_times import get_due_time
@@ -49,7 +51,7 @@ from django_leasequeue.workflows import followers
 from django_leasequeue.workflows.dependencies import REMOVED_STATUS
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job, Queue
+    from django_leasequeue.models import Job, LimitKey, Queue
 
 # Maximum number of jobs counted ahead of a job in its queue. Beyond this, the
 # explanation says "more than".
@@ -79,8 +81,8 @@ def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
 
     This takes at most seven queries, plus a few per limit if the job has a rate, plus two per
     concurrency key if it has several, plus one if it has an unfinished loop, sleep or
-    signal, plus one between the starts of a timed worker. All of them use an index, and
-    none waits for a lock.
+    signal, plus one between the starts of a timed worker, plus one if any key is paused or
+    overridden. All of them use an index, and none waits for a lock.
     """
     diagnostics = load_job_diagnostics(rows, identity)
     if diagnostics is None:
@@ -92,7 +94,7 @@ def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
     """Return why run_job() can't run the job, or None if no reason is found.
 
     None leaves one explanation: another transaction had locked a row. Unlike a worker,
-    run_job() ignores the job's due time, a paused queue, and jobs that have waited
+    run_job() ignores the job's due time, all pauses, and jobs that have waited
     longer for the same limit.
     """
     diagnostics = load_job_diagnostics(rows, {"pk": pk})
@@ -103,10 +105,7 @@ def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
     for obstacle in get_obstacles(diagnostics.job, diagnostics.now):
         if obstacle not in _OBSTACLES_IGNORED_BY_RUN_JOB:
             return _explain_obstacle(obstacle, diagnostics)[0]
-    return next(
-        iter(_explain_exhausted_limits(diagnostics, get_job_limits(diagnostics.job))),
-        None,
-    )
+    return next(iter(_explain_exhausted_limits(diagnostics, diagnostics.limits)), None)
 
 
 def explain_job(diagnostics: JobDiagnostics) -> list[Cause]:
@@ -186,10 +185,15 @@ def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
         for obstacle in diagnostics.obstacles
         for cause in _explain_obstacle(obstacle, diagnostics)
     ]
+    # A limit may be exhausted even though no worker has marked the job as blocked yet.
     if is_due and job.blocked == Blocked.NOT_BLOCKED_WITH_LIMITS:
-        # A concurrency or rate limit may be exhausted even though no worker has marked
-        # the job as blocked yet.
-        causes += _explain_exhausted_limits(diagnostics, parse_limits(job.limits))
+        causes += _explain_exhausted_limits(diagnostics, diagnostics.limits)
+    elif is_due and job.blocked == Blocked.NO:
+        causes += _explain_exhausted_limits(diagnostics, diagnostics.throttles)
+    causes[:0] = [
+        _explain_key_pause(diagnostics, row)
+        for _key, row in sorted(diagnostics.in_force.pauses.items())
+    ]
     causes += explain_missing_worker(diagnostics)
     is_held_back = bool(causes)
     causes += _explain_isolated_run(job)
@@ -198,6 +202,13 @@ def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
         causes.append(_explain_queue_position(diagnostics))
     if set(diagnostics.obstacles) <= {Obstacle.AWAITS_LIMIT, Obstacle.QUEUE_PAUSED}:
         causes += _explain_rate_backlog(diagnostics)
+    if Obstacle.AWAITS_LIMIT in diagnostics.obstacles:
+        causes = [
+            _explain_turn(diagnostics, causes) or cause
+            if cause.kind == CauseKind.AWAITS_TURN
+            else cause
+            for cause in causes
+        ]
     causes += [
         cause for cause in explain_open_steps(diagnostics) if cause not in causes
     ]
@@ -215,12 +226,7 @@ def _explain_obstacle(obstacle: Obstacle, diagnostics: JobDiagnostics) -> list[C
         case Obstacle.QUEUE_PAUSED:
             return [_explain_pause(diagnostics, row) for row in diagnostics.pauses]
         case Obstacle.NO_FREE_SLOT:
-            key, limit = job.concurrency_key or "", job.concurrency_limit or 1
-            return [
-                _explain_concurrency_slot_wait(
-                    key, limit, _get_slot_holders(diagnostics, key)
-                )
-            ]
+            return _explain_wait_for_slot(diagnostics)
         case Obstacle.AWAITS_LIMIT:
             return _explain_wait_for_limits(diagnostics)
         case Obstacle.AWAITS_GROUP:
@@ -341,13 +347,75 @@ def _explain_pause(diagnostics: JobDiagnostics, queue: Queue) -> Cause:
     return Cause(CauseKind.QUEUE_PAUSED, Sentence(sentence, params), data)
 
 
+def _explain_key_pause(diagnostics: JobDiagnostics, row: LimitKey) -> Cause:
+    assert row.paused_at is not None
+    is_task = row.key in get_task_keys(diagnostics.job.task)
+    data = {
+        "key": row.key,
+        "task": row.task if is_task else None,
+        "at": row.paused_at,
+        "until": row.resumes_at,
+        "by": row.paused_by,
+        "reason": row.reason,
+    }
+    options = ["--resume", row.key]
+    if diagnostics.rows.db != router.db_for_write(type(row)):
+        options += ["--database", diagnostics.rows.db]
+    params = data | {
+        "at": format_local_time(row.paused_at),
+        "options": shlex.join(options),
+    }
+    sentence = _("Its key “%(key)s” has been paused since %(at)s.")
+    if is_task:
+        sentence = _("Its task “%(task)s” has been paused since %(at)s.")
+    if row.paused_by:
+        sentence += " " + _("It was paused by %(by)s.")
+    if row.resumes_at is not None:
+        params["until"] = format_local_time(row.resumes_at)
+        sentence += " " + _("The pause ends at %(until)s.")
+    sentence += " " + _("To resume it, run “manage.py jobs limits %(options)s”.")
+    if row.reason:
+        sentence += " " + _("Reason: %(reason)s")
+    return Cause(CauseKind.KEY_PAUSED, Sentence(sentence, params), data)
+
+
+def _build_limit_cause(
+    diagnostics: JobDiagnostics,
+    limit: Limit,
+    kind: CauseKind,
+    sentence: str,
+    params: dict[str, Any],
+    data: dict[str, Any],
+) -> Cause:
+    """Return a cause about a limit. Say so if the limit isn't the one in the job's row."""
+    if row := diagnostics.in_force.overrides.get(limit.waiting_line_id):
+        assert row.overridden_at is not None
+        params = params | {"since": format_local_time(row.overridden_at)}
+        sentence += " " + _("This limit is an override, set at %(since)s.")
+    return Cause(kind, Sentence(sentence, params), data)
+
+
 def _get_slot_holders(diagnostics: JobDiagnostics, key: str) -> list[int]:
     # The job itself holds a slot if it has started since its row was read.
     ids = slots.get_job_ids_holding_slots(diagnostics.rows, key)
     return [pk for pk in ids if pk != diagnostics.job.pk]
 
 
-def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cause:
+def _explain_wait_for_slot(diagnostics: JobDiagnostics) -> list[Cause]:
+    """Explain the wait of a job that was blocked with a single key, its own or its task's."""
+    limits = diagnostics.limits
+    if diagnostics.in_force.pauses:
+        return _explain_exhausted_limits(diagnostics, limits)
+    if len(limits) != 1:
+        return _explain_wait_for_limits(diagnostics) or [_explain_free_limits()]
+    jobs = _get_slot_holders(diagnostics, limits[0].key)
+    return [_explain_concurrency_slot_wait(diagnostics, limits[0], jobs)]
+
+
+def _explain_concurrency_slot_wait(
+    diagnostics: JobDiagnostics, concurrency: Limit, jobs: list[int]
+) -> Cause:
+    key, limit = concurrency.key, concurrency.limit
     data = {"key": key, "limit": limit, "jobs": jobs}
     params: dict[str, Any] = {
         "key": key,
@@ -359,6 +427,14 @@ def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cau
             "A slot of its concurrency key “%(key)s” is free. A worker will unblock the next job "
             "of that key shortly, unless the slot is kept for an earlier job."
         )
+    elif concurrency in diagnostics.throttles:
+        sentence = ngettext(
+            "It is waiting for a slot: its task is limited to %(count)d job at a time. Ids of "
+            "the running jobs: %(jobs)s.",
+            "It is waiting for a slot: its task is limited to %(count)d jobs at a time. Ids of "
+            "the running jobs: %(jobs)s.",
+            limit,
+        )
     else:
         sentence = ngettext(
             "It is waiting for a slot: its concurrency key “%(key)s” allows %(count)d job at a "
@@ -367,9 +443,10 @@ def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cau
             "time. Ids of the running jobs: %(jobs)s.",
             limit,
         )
-        if len(jobs) > MAX_LISTED_RUNNING_JOBS:
-            params["jobs"].append("…")
-    return Cause(CauseKind.CONCURRENCY_LIMITED, Sentence(sentence, params), data)
+    if len(jobs) > MAX_LISTED_RUNNING_JOBS:
+        params["jobs"].append("…")
+    kind = CauseKind.CONCURRENCY_LIMITED
+    return _build_limit_cause(diagnostics, concurrency, kind, sentence, params, data)
 
 
 def _explain_wait_for_limits(diagnostics: JobDiagnostics) -> list[Cause]:
@@ -378,13 +455,38 @@ def _explain_wait_for_limits(diagnostics: JobDiagnostics) -> list[Cause]:
     """
     if Obstacle.NOT_DUE in diagnostics.obstacles:
         return []
+    reached = _explain_exhausted_limits(diagnostics, diagnostics.limits)
+    return (
+        reached if reached or diagnostics.in_force.pauses else [_explain_free_limits()]
+    )
+
+
+def _explain_free_limits() -> Cause:
     sentence = _(
         "None of its limits is used up. It is waiting for a worker, or for jobs ahead of it."
     )
-    reached = _explain_exhausted_limits(
-        diagnostics, parse_limits(diagnostics.job.limits)
+    return Cause(CauseKind.AWAITS_TURN, sentence)
+
+
+def _explain_turn(diagnostics: JobDiagnostics, causes: list[Cause]) -> Cause | None:
+    """Name the rate that has room for the job's cost, but that other jobs need first."""
+    keys = [c.data["key"] for c in causes if c.kind == CauseKind.RATE_BACKLOG]
+    if not keys:
+        # The rate may be reserved for a job of another queue.
+        rates = [limit.waiting_line_id for limit in diagnostics.limits if limit.per]
+        lines = slots.waiting_lines_queryset(diagnostics.rows).filter(pk__in=rates)
+        keys = [
+            key
+            for key, reservation in lines.values_list("key", "reservation")
+            if reservation
+            and line_rows.Reservation(*reservation).job != diagnostics.job.pk
+        ]
+    if not keys:
+        return None
+    sentence = _(
+        "It is waiting in line for its rate limit “%(key)s”, which other jobs need first."
     )
-    return reached or [Cause(CauseKind.AWAITS_TURN, sentence)]
+    return Cause(CauseKind.AWAITS_TURN, Sentence(sentence, {"key": keys[0]}))
 
 
 def _explain_exhausted_limits(
@@ -409,18 +511,32 @@ def _explain_exhausted_limits(
             )
         data = {**rate.to_json(), "at": next_start}
         params = data | {"per": f"{rate.per:.12g}", "at": format_local_time(next_start)}
-        causes.append(Cause(CauseKind.RATE_LIMITED, Sentence(sentence, params), data))
-    for key, limit, per, _cost in limits:
-        if per is None and len(jobs := _get_slot_holders(diagnostics, key)) >= limit:
-            causes.append(_explain_concurrency_slot_wait(key, limit, jobs))
+        kind = CauseKind.RATE_LIMITED
+        causes.append(
+            _build_limit_cause(diagnostics, rate, kind, sentence, params, data)
+        )
+    for limit in limits:
+        jobs = [] if limit.per else _get_slot_holders(diagnostics, limit.key)
+        if len(jobs) >= limit.limit:
+            causes.append(_explain_concurrency_slot_wait(diagnostics, limit, jobs))
     return causes
 
 
 def _explain_rate_backlog(diagnostics: JobDiagnostics) -> list[Cause]:
     """Return a Cause for the rate whose backlog delays the job the longest, or else []."""
-    pause_ends = [row.resumes_at for row in diagnostics.pauses if row.resumes_at]
-    since = max([diagnostics.now, *pause_ends])
-    data = backlog.estimate_start(diagnostics.rows, diagnostics.job, since)
+    key_pauses = diagnostics.in_force.pauses.values()
+    if not all(row.resumes_at for row in key_pauses):
+        return []
+    ends = [row.resumes_at for row in diagnostics.pauses] + [
+        row.resumes_at for row in key_pauses
+    ]
+    since = max([diagnostics.now, *filter(None, ends)])
+    # Paused jobs let this one pass, unless it shares their pause.
+    may_pass = not key_pauses and getattr(diagnostics.job, "has_limit_keys", True)
+    passed = has_paused_key() if may_pass else Q()
+    data = backlog.estimate_start(
+        diagnostics.rows, diagnostics.job, since, diagnostics.limits, passed
+    )
     if data is None:
         return []
     sentence = ngettext(

@@ -37,6 +37,7 @@ _SKIPPED_OUTCOMES = (DispatchOutcome.SKIPPED, DispatchOutcome.EXTENDED)
 # The causes for which a job waits until somebody intervenes.
 _CAUSES_TO_WARN_ABOUT = (
     CauseKind.QUEUE_PAUSED,
+    CauseKind.KEY_PAUSED,
     CauseKind.NO_WORKER,
     CauseKind.NO_WORKER_FOR_QUEUE,
     CauseKind.WORKERS_LACK_TASK,

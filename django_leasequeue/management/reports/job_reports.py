@@ -30,6 +30,7 @@ from django_leasequeue.jobs.why.obstacles import (
     get_time_job_became_ready,
     is_retrying,
 )
+from django_leasequeue.jobs.why.paused_keys import find_paused_keys, hide_attached_key
 from django_leasequeue.management.arguments import (
     validate_utf8_argument,
 )
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
         """A job annotated with the database's time at which it was read."""
 
         now: datetime
+        paused_key: str | None
 else:
     JobWithQueryTime = Job
 
@@ -101,6 +103,8 @@ _EXTRA_LIST_COLUMNS = (
     "blocked",
     "unblocked_at",
     "concurrency_key",
+    "concurrency_limit",
+    "limits",
     "cancel_requested_at",
 )
 
@@ -126,6 +130,10 @@ def list_jobs(context: CommandContext) -> str | None:
     subject = "job is" if limit == 1 else f"{limit} jobs are"
     truncation_notice = f"Only the newest {subject} listed (--limit)."
     paused = _get_paused_queues(context, jobs)
+    pending = [job for job in jobs if job.status == Status.PENDING]
+    paused_keys = find_paused_keys(context.jobs, pending)
+    for job in jobs:
+        job.paused_key = paused_keys.get(job.pk)
     if context.wants_json:
         ids = [job.pk for job in jobs if job.status in (Status.FAILED, Status.PENDING)]
         errors = {
@@ -206,7 +214,7 @@ def _job_as_dict(job: JobWithQueryTime, paused: Container[str]) -> dict[str, Any
     return {
         **columns,
         "run_at": job.due_at,
-        "state": get_pending_state(job, job.now, paused),
+        "state": get_pending_state(job, job.now, paused, job.paused_key),
     }
 
 
@@ -245,21 +253,23 @@ def _describe_pending_states(
     """Return a note for each pending job, by job id, such as "ready" or "blocked".
 
     If the job is held back by a concurrency limit, the note names the limit's key. It
-    also says if the job's queue is paused.
+    also says if the job's queue, task or key is paused.
     """
     notes = {}
     for job in pending:
         obstacles = get_obstacles(job, job.now, paused)
-        state = get_pending_state(job, job.now, paused)
+        state = get_pending_state(job, job.now, paused, job.paused_key)
         note = str(state)
-        if Obstacle.NO_FREE_SLOT in obstacles:
+        if Obstacle.NO_FREE_SLOT in obstacles and not job.paused_key:
             note += f" by key {job.concurrency_key}"
         elif job.current_wait is not None:
             note += f": {remove_kind_prefix(job.current_wait)}"
-        if state is PendingState.PAUSED:
-            note = "queue paused"
-        elif Obstacle.QUEUE_PAUSED in obstacles:
-            note += ", queue paused"
+        parts = [] if state is PendingState.PAUSED else [note]
+        if job.paused_key:
+            parts.append(f"key {job.paused_key} paused")
+        if Obstacle.QUEUE_PAUSED in obstacles:
+            parts.append("queue paused")
+        note = ", ".join(parts)
         if job.share is not None:
             note += f", share {job.share}"
         notes[job.pk] = note
@@ -296,7 +306,10 @@ def _describe_timing(job: JobWithQueryTime, paused: Container[str]) -> str:
     obstacles = get_obstacles(job, job.now, paused)
     if Obstacle.NOT_DUE in obstacles:
         return f"in {format_duration((job.due_at - job.now).total_seconds())}"
-    if not obstacles and get_time_job_became_ready(job) > job.due_at:
+    if (
+        not (obstacles or job.paused_key)
+        and get_time_job_became_ready(job) > job.due_at
+    ):
         return f"ready for {since(get_time_job_became_ready(job))}"
     return f"due for {since(job.due_at)}"
 
@@ -340,6 +353,7 @@ def show_job(context: CommandContext) -> str | None:
     job = cast("history.JobWithReadTime | None", rows.first())
     if job is None:
         return f"There is no job {pk} in database {context.database!r}."
+    hide_attached_key(job)
     columns = {
         field.name: getattr(job, field.attname) for field in _get_ordered_fields()
     }

@@ -2,14 +2,14 @@
 
 from datetime import timedelta
 
-from django.db.models import F, OuterRef, Subquery
-from django.db.models.functions import Coalesce
+from django.db.models import F, IntegerField, OuterRef, Subquery
+from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import db
 from django_leasequeue.concurrency.line_entries import WAITING_JOB_ORDERING
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.models import Queue
+from django_leasequeue.models import LimitKey, Queue
 from django_leasequeue.models.line import WaitingJob, WaitingLine
 from django_leasequeue.queues.queue_pauses import in_paused_queues
 from django_leasequeue.worker.options import WorkerOptions
@@ -20,16 +20,22 @@ _MAX_LINES_TO_READ = 100
 
 def will_rate_allow_a_job(options: WorkerOptions, seconds: float) -> bool:
     """Return whether a job of this worker waits for a rate limit that has room within `seconds`."""
+    override = LimitKey.objects.filter(pk=OuterRef("line")).values("limit")
+    limit, cost = Coalesce(Subquery(override), "limit"), Coalesce("cost", 1)
     entries = (
         WaitingJob.objects.filter(line=OuterRef("pk"), awaits=F("line"))
         .filter(selected_queues_filter(options.selection))
         .exclude(in_paused_queues(Queue.objects.paused()))
         .order_by(*WAITING_JOB_ORDERING)
-        .annotate(threshold=F("limit") - Coalesce("cost", 1) + 1)
+        # A job that costs more than an override starts once the window is empty.
+        .annotate(
+            threshold=Greatest(limit, cost, output_field=IntegerField()) - cost + 1
+        )
     )
     lines = (
         WaitingLine.objects.using(options.database)
         .filter(per__isnull=False, wake_at__lt=db.DatabaseNow(seconds))
+        .exclude(key__in=LimitKey.objects.paused().values("key"))
         .order_by("wake_at")
         .values_list(
             "starts", "per", Subquery(entries.values("threshold")[:1]), DATABASE_NOW

@@ -214,12 +214,14 @@ def describe_pending_jobs(options: WorkerOptions) -> str:
     paused = selected & in_paused_queues(Queue.objects.paused())
     active = selected & ~paused
     ready = get_filter_for_pending_state(PendingState.READY)
+    is_paused = get_filter_for_pending_state(PendingState.PAUSED)
     later = get_not_due_filter()
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     counts = pending.aggregate(
         due=Count("pk", filter=active & ready),
         later=Count("pk", filter=active & later),
-        held_back=Count("pk", filter=active & ~ready & ~later),
+        held_back=Count("pk", filter=active & ~ready & ~later & ~is_paused),
+        paused_keys=Count("pk", filter=active & is_paused),
         paused=Count("pk", filter=paused),
         others=Count("pk", filter=~selected),
         next_at=Min("run_at", filter=active & later),
@@ -234,6 +236,7 @@ def describe_pending_jobs(options: WorkerOptions) -> str:
         "due": "due",
         "later": f"not due yet (the next at {next_at and format_local_time(next_at)})",
         "held_back": "blocked by a limit or by other jobs",
+        "paused_keys": "with a paused task or key",
         "paused": f"in paused queues ({names})",
         "others": "in queues that this worker does not serve",
     }

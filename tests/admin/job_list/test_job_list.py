@@ -191,7 +191,7 @@ def test_list_query_count_is_constant(admin_client, query):
     many = page_queries(admin_client, JOBS + query)
     assert len(many) == len(few)
     # On PostgreSQL, the list also sets planner options and looks for the trigram index.
-    assert sum(not re.search("set_config|pg_index", sql) for sql in many) <= 22
+    assert sum(not re.search("set_config|pg_index", sql) for sql in many) <= 23
     job_queries = [sql for sql in many if "leasequeue_job" in sql]
     for sql in job_queries:
         # Only the start of the arguments is read.

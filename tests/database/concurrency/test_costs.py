@@ -237,7 +237,9 @@ def test_waiting_for_a_cost_is_no_problem_and_no_busy_loop(clock, queue):
     clock.move(HOUR / 2)
     run()
     assert "stuck" not in {p.kind for p in health("default", Limits()).problems}
-    assert str(get_cause(cheap, "in_line")).startswith("None of its limits is used up.")
+    assert str(get_cause(cheap, "in_line")) == (
+        "It is waiting in line for its rate limit “tokens”, which other jobs need first."
+    )
     with capture_statements() as sent:
         assert claim() == []
     assert not [sql for sql in sent if "UPDATE leasequeue_waitingline" in sql]
