@@ -166,6 +166,8 @@ def _insert_wbr_tags(text: str) -> str:
 
 def format_count(count: int, is_lower_bound: bool = False) -> str:
     """Format a count with thousands separators, as "N or more" if `is_lower_bound` is true."""
+    if is_lower_bound and not count:
+        return str(_("none found"))
     text = number_format(count, force_grouping=True)
     return _("%(number)s or more") % {"number": text} if is_lower_bound else text
 

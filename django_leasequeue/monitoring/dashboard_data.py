@@ -47,7 +47,7 @@ class Overview(AsDictMixin):
 def overview(
     using: str, window: float = 3600.0, *, session_details: bool = False
 ) -> Overview:
-    """Read an Overview in about thirty queries, regardless of table size.
+    """Read an Overview in about thirty-five queries, regardless of table size.
 
     See health() for `session_details`.
     """

@@ -17,7 +17,7 @@ from django_leasequeue.checks.connection_limit import (
     read_live_processes,
 )
 from django_leasequeue.checks.servers import check_server_product
-from django_leasequeue.models import Job, Queue, Schedule
+from django_leasequeue.models import Job, LimitKey, Queue, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.admin.action_requests import hidden_fields
 from tests.support.job_rows import claim, settle_with_retry
@@ -181,6 +181,20 @@ def run_commands():
     assert "ValueError" in output.getvalue()
 
 
+def report_a_paused_key(client):
+    task = double.using(concurrency=["paused", "overridden"], queue="held")
+    LimitKey.objects.pause("paused")
+    LimitKey.objects.override("overridden", 2, per=0)
+    job = task.dispatch(1).job
+    assert run_jobs() == []
+    task.dispatch(2)
+    assert job.why()[0].kind == "key_paused"
+    for page in ("job/dashboard/", "job/?state=paused", "job/?state=blocked"):
+        assert client.get(f"{ADMIN_URL}/{page}").status_code == 200, page
+    Job.objects.filter(queue="held").cancel()
+    assert LimitKey.objects.resume("paused") and LimitKey.objects.reset("overridden")
+
+
 def check_the_server():
     assert check_server_product(connection) is None
     read_connection_limit(connection)
@@ -211,5 +225,6 @@ def exercise_all_features(client):
     claim_as_under_an_old_snapshot()
     use_a_schedule()
     run_commands()
+    report_a_paused_key(client)
     check_the_server()
     use_the_admin(client)

@@ -50,6 +50,7 @@ from django_leasequeue.monitoring import (
     WorkerFigures,
     overview,
 )
+from django_leasequeue.monitoring.errors.error_candidates import count_retrying_jobs
 from django_leasequeue.monitoring.runs.run_counts import read_task_stats
 from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.queues.thread_usage import format_thread_usage, sum_thread_usage
@@ -229,6 +230,12 @@ def _build_problem_context(problem: Problem, urls: AdminUrlBuilder) -> dict[str,
             "url": urls.change_url(Job, problem.data["job"]),
             "label": _("Show job %(job)s") % problem.data,
         }
+    if "key" in problem.data:
+        return {
+            "sentence": problem.sentence,
+            "url": urls.limits_url(q=problem.data["key"]),
+            "label": _("Show the limit"),
+        }
     filters = {
         "age": {"state": "ready"},
         "workers": {"state": "ready"},
@@ -255,6 +262,11 @@ def _build_summary_tiles(
     figures = snapshot.figures
     live = sum(worker.is_live for worker in figures.workers)
     ages = figures.oldest_ready.values()
+    retrying = count_retrying_jobs(
+        Job._base_manager.using(figures.database).order_by(),
+        MAX_JOB_COUNT,
+        [queue.name for queue in figures.queues if queue.paused and queue.waiting],
+    )
     return [
         {
             "label": _("Ready"),
@@ -271,6 +283,11 @@ def _build_summary_tiles(
             "label": _("Blocked"),
             "value": _format_total_job_count(figures, "blocked"),
             "url": urls.changelist_url(Job, state="blocked"),
+        },
+        {
+            "label": _("Retrying"),
+            "value": display.format_count(*retrying),
+            "url": urls.changelist_url(Job, state="retrying"),
         },
         {
             "label": _("Running"),

@@ -154,7 +154,7 @@ def _read_index_ranges(
     # if the condition is given as parameters.
     index_conditions = [
         _build_literal_condition(name, value, quote)
-        for name, value in model_index.where.items()
+        for name, value in getattr(model_index, "where", {}).items()
     ]
     for start in range(0, len(filters), MAX_UNION_SELECTS):
         parts: list[str] = []

@@ -11,6 +11,10 @@ from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
 )
+from django_leasequeue.jobs.why.obstacles import (
+    PendingState,
+    get_filter_for_pending_state,
+)
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.errors.failure_counts import MAX_FAILING_TASKS
 from django_leasequeue.states import Blocked, Status
@@ -110,12 +114,37 @@ def read_first_pending_ids(
 
 def find_jobs_not_due(jobs: QuerySet[Job], limit: int, queue: str | None) -> list[int]:
     """Return the pending jobs that become due next, which a backlog precedes in the index."""
-    lanes = db.get_pending_lanes(jobs, None if queue is None else [queue])
-    ids = []
+    return _read_jobs_not_due(jobs, limit, None if queue is None else [queue])[0]
+
+
+def count_retrying_jobs(
+    jobs: QuerySet[Job], limit: int, paused_queues: Sequence[str]
+) -> tuple[int, bool]:
+    """Return (the number of jobs in the state "retrying", whether there may be more).
+
+    No index tells retries from other jobs that aren't due, so about `limit` are examined.
+    """
+    ids, is_complete = _read_jobs_not_due(jobs, limit, None, paused_queues)
+    is_retrying = get_filter_for_pending_state(PendingState.RETRYING)
+    found = db.force_primary_key(db.filter_by_ids(jobs, ids))
+    found = found.filter(db.prevent_index_use(is_retrying, using=jobs.db))
+    return found.count() if ids else 0, not is_complete
+
+
+def _read_jobs_not_due(
+    jobs: QuerySet[Job],
+    limit: int,
+    queues: Sequence[str] | None,
+    paused_queues: Sequence[str] = (),
+) -> tuple[list[int], bool]:
+    """Return (ids, whether those are all). Of `paused_queues`, due jobs are read too."""
+    lanes = db.get_pending_lanes(jobs, queues)
+    ids, is_complete = [], len(lanes) <= MAX_QUEUES
     for limited in (False, True):
+        blocked = Blocked.NOT_BLOCKED_WITH_LIMITS if limited else Blocked.NO
         ranges = [
             {
-                "blocked": Blocked.NOT_BLOCKED_WITH_LIMITS if limited else Blocked.NO,
+                "blocked": blocked,
                 "suspect": int(lane.solo),
                 "queue": lane.queue,
                 "priority": lane.priority,
@@ -124,9 +153,17 @@ def find_jobs_not_due(jobs: QuerySet[Job], limit: int, queue: str | None) -> lis
             for lane in lanes[:MAX_QUEUES]
             if lane.limited == limited
         ]
+        # The lanes of a paused queue aren't known.
+        ranges += [
+            {"blocked": blocked, "suspect": suspect, "queue": queue}
+            for queue in paused_queues
+            for suspect in (0, 1)
+        ]
         index = "leasequeue_limited" if limited else "leasequeue_claim"
-        ids += _read_shares(jobs, index, ranges, limit)[0]
-    return ids
+        found, truncated = _read_shares(jobs, index, ranges, limit)
+        ids += found
+        is_complete = is_complete and not truncated
+    return ids, is_complete
 
 
 def _read_shares(

@@ -19,13 +19,14 @@ from django.db.models.lookups import LessThanOrEqual
 from django_leasequeue import db
 from django_leasequeue.concurrency import (
     Limit,
-    get_job_limits,
     line_entries,
     slots,
     waiting_lines,
 )
+from django_leasequeue.concurrency.limit_keys import LimitsInForce, limit_keys_queryset
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.db.claim_order import CLAIM_ORDER
+from django_leasequeue.jobs.why.paused_keys import get_job_keys, get_limits_in_force
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring.current import scan_running_jobs
 from django_leasequeue.queues.queue_pauses import PausedQueues, was_paused_after
@@ -162,7 +163,8 @@ def _get_jobs_blocked_since(
         db.prevent_index_use(condition, using=rows.db)
     )
     return jobs.values_list(
-        *("pk", "queue", "blocked", "concurrency_key", "concurrency_limit", "limits"),
+        *("pk", "task", "queue", "blocked"),
+        *("concurrency_key", "concurrency_limit", "limits"),
         named=True,
     )
 
@@ -187,7 +189,15 @@ def _find_needlessly_blocked_ids(
         for job in jobs
         if job.blocked in (Blocked.AWAITS_SLOT, Blocked.AWAITS_TURN_IN_LINE)
     ]
-    limits = {job.pk: get_job_limits(job) for job in limited}
+    keys = {job.pk: get_job_keys(job) for job in limited}
+    all_keys = set[str]().union(*keys.values())
+    # Workers need time to react to a resume or to a new limit, too.
+    was_held = Q(paused_until__gt=cutoff) | Q(changed_at__gt=cutoff)
+    changed = limit_keys_queryset(rows).filter(was_held, key__in=sorted(all_keys))
+    held_keys = set(changed.values_list("key", flat=True))
+    justified_ids.update(pk for pk in keys if held_keys.intersection(keys[pk]))
+    in_force = LimitsInForce(rows, all_keys)
+    limits = {job.pk: get_limits_in_force(job, in_force) for job in limited}
     used_up = _find_exhausted_limits(rows, set().union(*limits.values()), cutoff)
     justified_ids.update(
         pk for pk, job_limits in limits.items() if used_up.intersection(job_limits)

@@ -140,11 +140,28 @@ def test_queue_table_and_summary_tiles(admin_client):
         "Ready": "2",
         "Oldest ready": "2 minutes",
         "Blocked": "1",
+        "Retrying": "0",
         "Running": "1",
         "Live workers": "1",
         "Busy threads": "unknown",
         "Still failed, last hour": "0",
     }
+
+
+def test_tile_counts_the_jobs_that_wait_for_a_retry(admin_client, monkeypatch):
+    def get_count():
+        return summary_tiles(page(admin_client, DASHBOARD))["Retrying"]
+
+    JobFactory.create_batch(3, scheduled=True)
+    JobFactory(attempts=1)
+    assert get_count() == "0"
+    with monkeypatch.context() as patch:
+        patch.setattr(dashboard, "MAX_JOB_COUNT", 1)
+        assert get_count() == "none found"
+    for queue in ("default", "mail", "post"):
+        JobFactory(scheduled=True, attempts=1, queue=queue)
+    Queue.objects.pause("post")
+    assert get_count() == "3"
 
 
 def test_each_count_links_to_matching_jobs(admin_client):
@@ -178,7 +195,7 @@ def test_each_count_links_to_matching_jobs(admin_client):
     Queue.objects.pause("held")
     html = page(admin_client, DASHBOARD)
     links = re.findall(r'<a href="([^"]+\?[^"]+)"[^>]*>(\d+)</a>', html)
-    assert len(links) == 31
+    assert len(links) == 32
     for url, count in links:
         listed = admin_client.get(unescape(url)).context["cl"]
         assert len(listed.result_list) == int(count), url
@@ -435,7 +452,8 @@ def test_dashboard_has_the_same_buttons_as_other_pages(admin_client):
             r'leasequeue-tool"><a [^>]*>(.*?)<', page(admin_client, url)
         )
         assert (
-            ", ".join(labels) == "Dashboard, Jobs, Errors, Tasks, Groups, Start a task"
+            ", ".join(labels)
+            == "Dashboard, Jobs, Errors, Tasks, Limits, Groups, Start a task"
         )
 
 
@@ -564,7 +582,7 @@ def test_query_count_is_constant(admin_client, monkeypatch):
         for sql in queries:
             assert sql.split()[0] in ("SELECT", "WITH", "PRAGMA"), sql
             assert "FOR UPDATE" not in sql
-    assert counts == {34}
+    assert counts == {39}
 
 
 def test_database_error_returns_503(admin_client, caplog, monkeypatch):

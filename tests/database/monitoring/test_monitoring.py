@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_leasequeue import db
+from django_leasequeue import Rate, db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.job import GroupWait
@@ -311,4 +311,20 @@ def test_statistics_query_count_is_constant():
             figures("default")
         counts.add(len(seen))
         assert not [sql for sql in seen if "UPDATE" in sql]
-    assert counts == {14}
+    assert counts == {15}
+
+
+@pytest.mark.parametrize("wait", ["rate", "concurrency", "after_group"])
+def test_blocked_backlog_hides_no_other_queue(monkeypatch, wait):
+    monkeypatch.setattr(current, "MAX_JOB_COUNT", 3)
+    for queue, count in (("a", 10), ("b", 2)):
+        options = {wait: Rate(queue, 1, per=3600) if wait == "rate" else queue}
+        task = add.using(queue=queue, **options)
+        first = add.using(queue=queue, group=queue) if wait == "after_group" else task
+        Job.objects.dispatch_many([first.spec(1, 2), *[task.spec(1, 2)] * count])
+    while claim() + claim():
+        pass
+    a, b = current.figures("default").queues
+    assert (a.blocked, a.more, b.blocked) == (4, ("blocked",), 2)
+    # The index of waits for groups isn't sorted by queue.
+    assert b.more == (("blocked",) if wait == "after_group" else ())

@@ -125,6 +125,14 @@ def test_rare_task_is_compared_with_all_its_runs(job):
     assert 1 < warning.data["usual_seconds"] < 3
 
 
+def test_task_with_few_runs_is_reported_after_an_hour(job):
+    replace_runs(count=MIN_RECORDED_RUNS - 1)
+    update_running(last_attempted_at=DatabaseNow(-3 * 3600))
+    [warning] = get_warnings()
+    assert "has been running for 3 hours. Jobs in" in warning.sentence
+    assert warning.data["usual_seconds"] is None
+
+
 def test_longest_runs_are_named(job):
     longer = [make_long_job(1000 * number).pk for number in range(5, 0, -1)]
     *named, summary = get_warnings()
