@@ -8,6 +8,7 @@ This module defines the option. The other modules are:
 
 - due_times.py tells when a job with a turn was really due.
 - backlog.py reads the first due jobs of each share.
+- limits_in_force.py applies the pauses and overrides of their keys.
 - turns.py computes their turns.
 - slow_limits.py finds the jobs that must take turns separately.
 - key_order.py finds the jobs that must wait for an earlier job with their concurrency key.

@@ -4,7 +4,7 @@ At such a key, a job may pass only the jobs of other shares. A job that could pa
 earlier job is *pinned* to its due time: it gets no turn until that job has started.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import inf
 
 from django_leasequeue.concurrency.window import micros_to_datetime
@@ -21,8 +21,12 @@ def find_pinned_jobs(
     lane: tuple[str, int],
     contenders: list[Contender],
     read_until: Mapping[tuple[str, bool], tuple[int, int]],
+    apply_limits: Callable[[list[SharedJobRow]], list[SharedJobRow]],
 ) -> set[SharedJobRow]:
-    """Return the jobs that must have no turn. For `read_until`, see Backlog."""
+    """Return the jobs that must have no turn.
+
+    For `read_until`, see Backlog. `apply_limits` gives further jobs the limits in force.
+    """
     serial = sorted(
         (job.due_order, job, keys, contender)
         for contender in contenders
@@ -37,7 +41,9 @@ def find_pinned_jobs(
     )
     end = unmovable[-1].due_order if len(unmovable) == MAX_UNMOVABLE_JOBS else _NEVER
     barriers = {
-        key: job.due_order for job in unmovable[::-1] for key in _get_serial_keys(job)
+        key: job.due_order
+        for job in apply_limits(unmovable)[::-1]
+        for key in _get_serial_keys(job)
     }
     pinned = set()
     # Turns are in order only within a contender, so one contender of a share owns each key.

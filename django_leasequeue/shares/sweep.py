@@ -18,6 +18,7 @@ from django_leasequeue.concurrency.window import MICROS_PER_SECOND
 from django_leasequeue.shares.alternation import Alternation
 from django_leasequeue.shares.backlog import Backlog
 from django_leasequeue.shares.key_order import find_pinned_jobs
+from django_leasequeue.shares.limits_in_force import apply_limits_in_force
 from django_leasequeue.shares.moves import MoveWriter
 from django_leasequeue.shares.slow_limits import SlowLimits
 from django_leasequeue.shares.turns import (
@@ -69,7 +70,9 @@ class Sweeper:
         A lane is left alone until one of its jobs has been due for `min_wait` seconds.
         """
         ranges, waiting = defaultdict(list), set()
-        for share_range, age in db.ShareStatements(self._rows).read_due_ranges():
+        due_ranges = db.ShareStatements(self._rows).read_due_ranges()
+        has_limit_keys = any(flag for *_, flag in due_ranges)
+        for share_range, age, _ in due_ranges:
             lane = share_range.queue, share_range.priority
             ranges[lane].append(share_range)
             if age >= min_wait * MICROS_PER_SECOND:
@@ -82,7 +85,7 @@ class Sweeper:
         }
         for lane, sweeper in self._lanes.items():
             if lane in waiting:
-                yield from sweeper.sweep(ranges[lane])
+                yield from sweeper.sweep(ranges[lane], has_limit_keys)
             else:
                 sweeper.is_short_of_turns = False
 
@@ -100,23 +103,32 @@ class _LaneSweeper:
         self._turn_count = self._last_turn = 0
         self.is_short_of_turns = False
 
-    def sweep(self, ranges: list[db.ShareRange]) -> Iterator[bool]:
+    def sweep(
+        self, ranges: list[db.ShareRange], has_limit_keys: bool
+    ) -> Iterator[bool]:
+        def apply_limits(jobs: list[db.SharedJobRow]) -> list[db.SharedJobRow]:
+            return apply_limits_in_force(self._rows, jobs) if has_limit_keys else jobs
+
         is_contended = len({share_range.share for share_range in ranges}) > 1
         needs_window = is_contended and not self._alternation.is_active
         backlog = Backlog(self._rows, ranges)
         yield from backlog.read(self._window if needs_window else 0)
-        turn_count = sum(job.has_turn for job in backlog.jobs)
-        self._resize_window(backlog.jobs, turn_count)
+        jobs = apply_limits(backlog.jobs)
+        self._resize_window(jobs, sum(job.has_turn for job in jobs))
         yield from backlog.read(self._window if needs_window else 0)
-        groups = self.slow_limits.split(backlog.jobs)
+        jobs = apply_limits(backlog.jobs)
+        if has_limit_keys:  # A paused share doesn't compete.
+            is_contended = len({job.share for job in jobs}) > 1
+        groups = self.slow_limits.split(jobs)
         pinned: set[db.SharedJobRow] = set()
-        if any(job.concurrency_key for job in backlog.jobs):
+        if any(job.concurrency_key for job in jobs):
             contenders = [c for group in groups for c in split_into_contenders(group)]
             pinned = find_pinned_jobs(
                 db.ShareStatements(self._rows),
                 self._lane,
                 contenders,
                 backlog.read_until,
+                apply_limits,
             )
             groups = [[job for job in group if job not in pinned] for group in groups]
             yield False

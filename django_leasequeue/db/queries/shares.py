@@ -18,7 +18,7 @@ from django.db.models.expressions import RawSQL
 
 from django_leasequeue.db.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.timestamps import adapt_datetime
-from django_leasequeue.db.vendors.base import DUE_AT_SQL
+from django_leasequeue.db.vendors.base import DUE_AT_SQL, LIMIT_KEY_TABLE
 from django_leasequeue.db.vendors.statements import get_job_statements
 from django_leasequeue.states import NO_DEPENDENCY_STATES, Blocked, to_sql_list
 
@@ -89,10 +89,11 @@ class ShareStatements:
             {self._micros_sql("run_at")} AS turn, id, {self._micros_sql(DUE_AT_SQL)} AS due,
             share, blocked, share_weight, concurrency_key, concurrency_limit, limits"""
 
-    def read_due_ranges(self) -> list[tuple[ShareRange, int]]:
+    def read_due_ranges(self) -> list[tuple[ShareRange, int, bool]]:
         """Return each range that has due jobs, and the microseconds since its first `run_at`.
 
-        This reads one index entry per range, including the ranges without due jobs.
+        The third value is whether any key may be paused or overridden. This reads one index
+        entry per range, including the ranges without due jobs.
         """
         now = self._statements.now_sql
         # An invalid time counts as long ago.
@@ -100,11 +101,11 @@ class ShareStatements:
         age += f"THEN {self._micros_sql('run_at')} END, 0)"
         sql = f"""
             {self._range_heads_sql()}
-            SELECT {_RANGE_SQL}, {age} FROM heads
+            SELECT {_RANGE_SQL}, {age}, EXISTS (SELECT 1 FROM {LIMIT_KEY_TABLE}) FROM heads
             WHERE run_at <= {now} AND blocked IN ({to_sql_list(NO_DEPENDENCY_STATES)})
         """
         rows = self._statements.fetch(sql, {"earliest": self._adapt(EARLIEST_DUE_TIME)})
-        return [(ShareRange._make(row[:-1]), row[-1]) for row in rows]
+        return [(ShareRange._make(row[:-2]), row[-2], bool(row[-1])) for row in rows]
 
     def _range_heads_sql(self) -> str:
         """Return a WITH clause that defines `heads`, the first `run_at` of each range."""
