@@ -20,7 +20,8 @@ from django_leasequeue.checks import make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.job_ids import check_job_ids
 from django_leasequeue.checks.pgpool import check_pgpool
-from django_leasequeue.concurrency import get_job_limits, limits_to_column_values
+from django_leasequeue.concurrency import limits_to_column_values
+from django_leasequeue.concurrency.limit_keys import get_own_limits
 from django_leasequeue.conf import conf
 from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
@@ -224,7 +225,7 @@ def _iter_jobs_with_outdated_limits(using: str) -> Iterator[tuple[int, str, str]
                 declared = get_declared_limits(job.task, job.args, job.kwargs) or []
             except Exception:
                 continue  # The task's function has failed, so the limits are unknown.
-            if has_outdated_limits(get_job_limits(job), declared, job.queue):
+            if has_outdated_limits(get_own_limits(job), declared, job.queue):
                 yield job.pk, job.task, ""
 
 

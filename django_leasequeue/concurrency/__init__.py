@@ -4,6 +4,7 @@ This module defines the options and validates them. The other modules enforce th
 
 - admission.py decides which of the jobs that a claim has locked may start.
 - slots.py tracks the running jobs of each concurrency key, and wakes waiting jobs.
+- limit_keys.py reads the pauses and overrides that an operator has set.
 - window.py implements the sliding window of a rate limit.
 - waiting_lines.py keeps the waiting lines for jobs with a rate limit or several concurrency
   keys. line_rows.py stores each line, and line_entries.py reads the jobs in it.
@@ -62,7 +63,7 @@ class Concurrency:
       string with plain argument names, such as "tenant:{tenant_id}". In a dispatch, and in the
       result of a function, it is used literally.
     - `limit`: an integer, at least 1. Jobs with the same key may have different limits. Each
-      job obeys the limit that it was dispatched with.
+      job obeys the limit that it was dispatched with, unless the key has an override.
     - `supersedes`: whether a new job cancels older pending jobs with the same key.
 
     Raises ValueError or TypeError for invalid values.

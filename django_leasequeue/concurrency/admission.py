@@ -62,6 +62,8 @@ class _ConcurrencyKeyState:
     has_jobs_in_line: bool
     # The sort key of the latest job among those that were running.
     last_holder: SortKey | None
+    # The limit that replaces the jobs' own, if any. It is 0 during a pause.
+    override: int | None
     needs_saving: bool = False
     # The ids of waiting jobs that this claim has unblocked, because they should run
     # before a job that it was about to start.
@@ -70,6 +72,10 @@ class _ConcurrencyKeyState:
     rivals: list[SortKey] = field(default_factory=list)
     rival_ids_ahead: set[int] = field(default_factory=set)
 
+    def get_limit(self, own_limit: int) -> int:
+        """Return the limit in force for a job that was dispatched with `own_limit`."""
+        return own_limit if self.override is None else self.override
+
     def has_no_free_slot_for(self, job: db.ClaimedJobRow, limit: int) -> bool:
         """Return whether starting the job would exceed `limit` for this concurrency key.
 
@@ -77,7 +83,7 @@ class _ConcurrencyKeyState:
         running, so that this job can't take their place.
         """
         ahead = (self.woken_job_ids | self.rival_ids_ahead) - {job.id}
-        return len(self.slot_holders) + len(ahead) >= limit
+        return len(self.slot_holders) + len(ahead) >= self.get_limit(limit)
 
     def may_have_waiting_job_before(self, job: db.ClaimedJobRow) -> bool:
         """Return False if no blocked job with this concurrency key should start before `job`."""
@@ -100,7 +106,7 @@ class LimitEnforcer:
 
     If `manage_waiting` is true, jobs that are over a limit are marked as blocked, and
     blocked jobs that should run first are unblocked. If it is false, only the jobs that
-    start are changed.
+    start are changed, and pauses are ignored.
 
     Pass `contended` for jobs that have a rate limit or several concurrency keys. Such a
     job needs several locks. If competing workers each kept some of them, none could
@@ -121,7 +127,7 @@ class LimitEnforcer:
         )
         self._contended_limit_count_at_start = len(self._contended_limit_ids)
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
-        self._statements = db.LimitStatements(rows)
+        self._statements = db.LimitStatements(rows, ignore_pauses=not manage_waiting)
         self._rival_finder = rival_finder
         # Recovered jobs that held a slot. The claim may have polled or read their lane
         # while they were still running.
@@ -137,7 +143,7 @@ class LimitEnforcer:
         # meanwhile.
         self._used_slots_by_key: dict[str, int] = {}
         #: Whether this claim has blocked or unblocked a job that has a rate limit or
-        #: several concurrency keys.
+        #: several concurrency keys, or has blocked one because of a pause or an override.
         self.has_blocked_or_woken_jobs = False
         #: The caller sets this if it stops reading a lane although it was asked to read again.
         self.has_unread_jobs = False
@@ -241,9 +247,8 @@ class LimitEnforcer:
         limits = {job.concurrency_key: job.concurrency_limit for job in single_key_jobs}
         for key, slots in states.items():
             slots.rivals = []
-            if slots.has_jobs_in_line and len(slots.slot_holders) < (
-                limits.get(key) or 0
-            ):
+            limit = slots.get_limit(limits[key] or 0) if key in limits else 0
+            if slots.has_jobs_in_line and len(slots.slot_holders) < limit:
                 ids.update(iter_next_job_ids(self._job_queryset, key))
         own_ids = {job.id for job in jobs}
         for key, rival in self._rival_finder.find(ids, jobs[0].queue):
@@ -356,6 +361,8 @@ class LimitEnforcer:
                 woken |= self._wake_earlier_waiting_jobs(job, key)
             if slots.has_no_free_slot_for(job, key.limit):
                 waiting.append(job)
+                # The claim may leave a backlog of such jobs unread, with other jobs behind it.
+                self.has_blocked_or_woken_jobs |= slots.override is not None
                 # Saving lets the periodic check wake the job again at once. While the
                 # slot is kept for a rival, --drain would then never become idle.
                 slots.needs_saving |= (
@@ -450,6 +457,8 @@ class LimitEnforcer:
                 bool(row.has_recently_woken_job),
                 bool(row.has_jobs_in_line),
                 max((sort_keys[pk] for pk, _ in running), default=None),
+                # MariaDB returns it as a Decimal.
+                None if row.override is None else int(row.override),
             )
 
     def _wake_earlier_waiting_jobs(self, job: db.ClaimedJobRow, key: Limit) -> bool:

@@ -77,6 +77,10 @@ class WaitingLineState:
     # The time of the next check. None if no job waits.
     wake_at: int | None
     reservation: Reservation | None
+    # The limit that replaces the jobs' own, if any.
+    override: int | None
+    # The end of the key's pause. None if the key isn't paused.
+    paused_until: int | None
     needs_saving: bool = False
     # Whether a job has started or moved to another line, so that the next must be woken.
     has_advanced: bool = False
@@ -93,6 +97,13 @@ class WaitingLineState:
         if self.wake_at is None or time < self.wake_at:
             self.wake_at, self.needs_saving = time, True
 
+    def get_threshold(self, limit: int, cost: int) -> int:
+        """Return the usage below which a job may start, given its own limit and its cost.
+
+        A job that costs more than an override starts when nothing else uses the limit.
+        """
+        return max((self.override or limit) - cost, 0) + 1
+
     def get_thresholds(
         self, entries: list[WaitingJobEntry], queue: str, now: int
     ) -> list[int]:
@@ -104,8 +115,8 @@ class WaitingLineState:
         if reservation and reservation.queue != queue and reservation.since <= now:
             total_cost = reservation.cost
         for entry in entries:
+            thresholds.append(self.get_threshold(entry.limit, entry.cost) - total_cost)
             total_cost += entry.cost
-            thresholds.append(entry.limit - total_cost + 1)
         return thresholds
 
     def get_column_values(self) -> dict[str, object]:

@@ -45,6 +45,8 @@ _MIN_WAKE_INTERVAL_SECONDS = 10.0
 # Waking a line directly takes two statements, whereas one transaction can request the
 # check of any number of lines.
 _MAX_LINES_WOKEN_DIRECTLY = 4
+# A huge limit must not make one statement wake a whole backlog. Jobs that end wake the rest.
+_MAX_JOBS_PER_WAKE = 1000
 # Seconds for which a concurrency key must be unused before its row is deleted.
 _PRUNE_AFTER_SECONDS = 3600.0
 # Maximum number of concurrency keys that periodic maintenance handles in one batch.
@@ -266,7 +268,9 @@ def wake_jobs_for_free_slots(
     for row in key_rows:
         if (max_running := row.limit) is None:
             continue
-        if row.first_queue != row.last_queue:
+        if row.override is not None:
+            max_running = row.override
+        elif row.first_queue != row.last_queue:
             # Jobs with the same key can have different limits, and here they wait in
             # several queues. The very first job may be in a queue that no worker
             # serves. So take the first job of each queue, and use the highest of their
@@ -279,7 +283,7 @@ def wake_jobs_for_free_slots(
         )
         free -= kept[row.key] if kept else 0
         if free > 0:
-            counts[row.key] = free
+            counts[row.key] = min(free, _MAX_JOBS_PER_WAKE)
     if counts and record_time:
         recorded_keys = db.retry_transient(
             rows.db, RETRY_SECONDS, _record_wake_time, rows, set(counts)
@@ -371,7 +375,8 @@ def _wake_front_of_line(
         limits = parse_limits(decode_json_column(entry.limits)) if entry.limits else []
         has_free_slot = any(
             limit.waiting_line_id == line_id
-            and entry.used_slots + jobs_ahead < limit.limit
+            and entry.used_slots + jobs_ahead
+            < (limit.limit if entry.override is None else entry.override)
             for limit in limits
         )
         if not (has_free_slot and entry.awaits_key and entry.is_in_last_queue):

@@ -21,6 +21,8 @@ recent start times.
 - A line orders jobs only within each queue, so the cheap jobs of one queue could starve
   an expensive job of another. To prevent that, the queues take turns to reserve the cost
   of their first job, and the other queues leave that much of the limit unused.
+- A job with a paused key waits in that key's line, and leaves any other line in which it
+  could hold up a job that isn't paused.
 
 Entries are only changed while their line is locked. So cancelling, changing or deleting
 a job leaves its entries in place. They are deleted when they reach the front of the
@@ -30,10 +32,10 @@ line.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 from django.db.models import Q, QuerySet
@@ -45,6 +47,7 @@ from django_leasequeue.concurrency import (
     parse_limits,
     slots,
 )
+from django_leasequeue.concurrency.limit_keys import LimitsInForce, get_task_key
 from django_leasequeue.concurrency.line_entries import (
     KEEPS_TURN,
     WaitingJobEntry,
@@ -108,6 +111,7 @@ class LockedWaitingLines:
         self._statements = statements
         self._locked_lines_by_id: dict[int, WaitingLineState] = {}
         self._now_micros = self._candidate_job_count = 0
+        self._is_any_key_paused = False
         # The WaitingJob rows of the jobs being claimed, as {job id: {waiting line id: row id}}.
         self._entry_ids_by_job: defaultdict[int, dict[int, int]] = defaultdict(dict)
         # Pending changes for save(): entries to delete, entries to create, and jobs to block.
@@ -174,7 +178,9 @@ class LockedWaitingLines:
         # recorded a later start. RateWindow then allows no start, as if the clock had
         # been set back, which keeps the starts in chronological order.
         self._now_micros = datetime_to_micros(max(row.now for row in locked))
+        self._is_any_key_paused = any(row.is_any_key_paused for row in locked)
         for row in locked:
+            pause_end = datetime_to_micros(row.paused_until or row.now)
             window = (
                 None
                 if row.per is None
@@ -197,6 +203,8 @@ class LockedWaitingLines:
                 used_at=datetime_to_micros(row.used_at),
                 wake_at=datetime_to_micros(row.wake_at) if row.wake_at else None,
                 reservation=reservation,
+                override=row.override,
+                paused_until=pause_end if pause_end > self._now_micros else None,
             )
 
     def has_locked_all_limits(self, limits: list[Limit]) -> bool:
@@ -208,20 +216,15 @@ class LockedWaitingLines:
     def get_blocking_limit(
         self, job: db.ClaimedJobRow, limits: list[Limit], in_order: bool
     ) -> Limit | None:
-        """Return the limit that delays the job the longest, or None if the job may start now.
+        """Return a paused limit, or the one that delays the job the longest, or else None.
 
         If `in_order` is true, the job may not jump the line. A limit then also blocks
         it if the remaining capacity is needed by jobs that are waiting ahead of it.
         """
-        available_times = [
-            (
-                self._get_next_start_time(
-                    self._locked_lines_by_id[limit.waiting_line_id], limit.threshold
-                ),
-                limit,
-            )
-            for limit in limits
-        ]
+        for limit in limits:
+            if self._locked_lines_by_id[limit.waiting_line_id].paused_until:
+                return limit
+        available_times = [(self._get_earliest_start(limit), limit) for limit in limits]
         available_at, slowest_limit = max(available_times, key=lambda pair: pair[0])
         if available_at > self._now_micros:
             return slowest_limit
@@ -280,7 +283,11 @@ class LockedWaitingLines:
                     and line.pk not in awaited.shared_limit_ids
                 )
             keeps_turn = (
-                had_entry and was_overtaken and is_first_to_join and line is not awaited
+                had_entry
+                and was_overtaken
+                and is_first_to_join
+                and line is not awaited
+                and not awaited.paused_until
             ) and all(
                 entry[:3] >= (rank, due, job.id)
                 for entry in self._get_first_entries(awaited, job.queue).values()
@@ -321,7 +328,7 @@ class LockedWaitingLines:
                 line.check_by(self._now_micros)  # The check may reserve the cost.
             else:
                 # The new entry lets no other job start sooner.
-                line.check_by(self._get_next_start_time(line, limit.threshold))
+                line.check_by(self._get_earliest_start(limit))
 
     def save(self) -> None:
         """Write the pending changes to the database, and unblock the jobs that may now start."""
@@ -379,12 +386,15 @@ class LockedWaitingLines:
             return None
         period = round((line.rate_period_seconds or 0) * MICROS_PER_SECOND)
         current, candidates = line.reservation, []
-        jobs = db.filter_by_ids(self._job_queryset, firsts).order_by()
+        rows = self._job_queryset
+        paused = db.get_model_from_same_app(rows.model, "Queue").objects.paused()
+        jobs = db.filter_by_ids(rows, firsts).order_by()
+        jobs = jobs.exclude(queue__in=paused.values("name"))
         for pk, blocked, woken in jobs.values_list("pk", "blocked", "unblocked_at"):
             queue, entry = firsts[pk]
             is_woken = blocked != Blocked.AWAITS_TURN_IN_LINE
             if is_woken and self._is_turn_over(entry.due, woken):
-                continue  # The queue may be paused, or have no worker.
+                continue  # The queue may have no worker.
             # One period empties the window. A job that is still blocked after two periods
             # is held back by something else, so its reservation ends.
             if (
@@ -411,7 +421,7 @@ class LockedWaitingLines:
         `front` has the first entries of that queue in the limit's waiting line. Return
         when to check the line again, and whether any job was unblocked.
         """
-        max_threshold = max(entry.limit - entry.cost + 1 for entry in front)
+        max_threshold = max(line.get_threshold(e.limit, e.cost) for e in front)
         if (
             line.rate_window is None
             and line.used_at == self._now_micros
@@ -476,7 +486,8 @@ class LockedWaitingLines:
 
         An entry records a job's place in the line for a limit, and isn't updated when
         the job changes. It is outdated if the job is no longer pending, has expired, or
-        now has a different queue, priority, due time or limit, or has kept its turn too long.
+        now has a different queue, priority, due time or limit, or has kept its turn too long, or
+        is paused by another key.
         """
         by_job = {entry.job: entry for entry in entries}
         waiting = {
@@ -489,10 +500,11 @@ class LockedWaitingLines:
         jobs = db.filter_by_ids(self._job_queryset, by_job, **waiting).order_by()
         expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
         blocked, stale = set(), set(by_job)
-        for job in jobs.annotate(
+        found = jobs.annotate(
             due=db.SortableTimestamp("run_at"), expired=expired
         ).values_list(
             "pk",
+            "task",
             "blocked",
             "queue",
             "priority",
@@ -501,7 +513,8 @@ class LockedWaitingLines:
             "expired",
             "unblocked_at",
             named=True,
-        ):
+        )
+        for job in found:
             entry = by_job[job.pk]
             if job.blocked == Blocked.AWAITS_TURN_IN_LINE:
                 blocked.add(job.pk)
@@ -517,7 +530,29 @@ class LockedWaitingLines:
                 in parse_limits(job.limits)
             ):
                 stale.remove(job.pk)
-        return blocked, stale
+        return blocked, stale | self._find_jobs_paused_elsewhere(line, found)
+
+    def _find_jobs_paused_elsewhere(
+        self, line: WaitingLineState, jobs: Iterable[Any]
+    ) -> set[int]:
+        """Return the ids of the jobs whose task, or one of whose other keys, is paused.
+
+        A key that all jobs in the line have is ignored, because they hold up no other job.
+        """
+        if line.paused_until or not self._is_any_key_paused:
+            return set()
+        keys_by_job = {}
+        for job in jobs:
+            limits = parse_limits(job.limits)
+            keys = {get_task_key(job.task), *(limit.key for limit in limits)}
+            keys_by_job[job.pk] = keys - {
+                limit.key
+                for limit in limits
+                if limit.waiting_line_id in line.shared_limit_ids
+            }
+        all_keys = set[str]().union(*keys_by_job.values())
+        paused = LimitsInForce(self._job_queryset, all_keys).pauses.keys()
+        return {pk for pk, keys in keys_by_job.items() if keys & paused}
 
     def _is_turn_over(self, due: int, woken: datetime | None) -> bool:
         """Return whether later jobs have left room for a woken job for long enough."""
@@ -536,6 +571,13 @@ class LockedWaitingLines:
                 return jobs_ahead
         return min(len(thresholds), line_entries.MAX_WOKEN_JOBS)
 
+    def _get_earliest_start(self, limit: Limit) -> int:
+        """Return when the limit has room for a job, regardless of the jobs ahead of it."""
+        line = self._locked_lines_by_id[limit.waiting_line_id]
+        return self._get_next_start_time(
+            line, line.get_threshold(limit.limit, limit.cost)
+        )
+
     def _get_next_start_time(self, line: WaitingLineState, threshold: int) -> int:
         """Return the time at which the usage of the line's limit is below `threshold`.
 
@@ -543,6 +585,8 @@ class LockedWaitingLines:
         room only when a running job ends. In such cases, return the time at which to
         check again.
         """
+        if line.paused_until:
+            return min(line.paused_until, self._get_next_poll_time(line))
         if line.rate_window is not None and threshold > 0:
             return line.rate_window.get_next_start_time(threshold)
         if line.rate_window is None and self._count_used_slots(line.key) < threshold:

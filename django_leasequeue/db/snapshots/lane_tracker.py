@@ -69,6 +69,8 @@ class _Row(NamedTuple):
     now: float
     next_wake_in_seconds: float | None
     next_resume_in_seconds: float | None
+    next_key_wake_in_seconds: float | None
+    has_task_keys: bool
     has_unread_changes: bool
     # The rest is NULL in the only row of a poll that finds no job.
     limited: bool
@@ -150,8 +152,8 @@ class LaneTracker:
 
     def poll(
         self, statements: PostgreSQLStatements, queues: Sequence[str] | None
-    ) -> tuple[list[TrackedLane], float | None, float | None]:
-        """Return the lanes of unpaused queues, and the two delays of claims.LanePoll."""
+    ) -> tuple[list[TrackedLane], _Row]:
+        """Return the lanes of unpaused queues, and a row with the rest of claims.LanePoll."""
         values = {"queues": statements.strings_as_parameter(queues or ())}
         self._changes_sql = self._changes_sql or _changes_sql(statements, bool(queues))
         fetched = self._changes.fetch_changes(
@@ -172,7 +174,7 @@ class LaneTracker:
             if key[0] is not None
         }
         lanes = [lane for lane in self._lanes.values() if not lane.first_job.is_paused]
-        return lanes, rows[0].next_wake_in_seconds, rows[0].next_resume_in_seconds
+        return lanes, rows[0]
 
     def _get_parameters(self, statements: PostgreSQLStatements) -> dict[str, Any]:
         starts = [
@@ -236,7 +238,8 @@ def _poll_sql(
         FROM (
             SELECT {ChangeTracker.checkpoint_sql(statements, statements.table)},
                 {now}::text, DATE_PART('epoch', {now}), {NEXT_WAKE_SQL},
-                {statements.next_resume_sql}, {has_unread_changes}
+                {statements.next_resume_sql}, {statements.limit_key_columns_sql},
+                {has_unread_changes}
         ) poll
         LEFT JOIN ({jobs}) jobs ON TRUE
         ORDER BY {_LANE_SQL}, jobs.run_at, jobs.id, is_early

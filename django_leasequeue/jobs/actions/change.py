@@ -28,12 +28,12 @@ from django_leasequeue.concurrency import (
     Limit,
     RateOption,
     get_concurrency_keys,
-    get_job_limits,
     limits_to_column_values,
     normalize_concurrency_option,
     normalize_rate_option,
     slots,
 )
+from django_leasequeue.concurrency.limit_keys import get_own_limits
 from django_leasequeue.db import routing
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
@@ -302,7 +302,7 @@ class ChangeRequest:
             new["run_at"] = due if self._new_delay else min(due, job.run_at)
         if new.get("run_at") == get_due_time(job):
             new["run_at"] = job.run_at
-        limits = get_job_limits(job)
+        limits = get_own_limits(job)
         if self.changes_arguments:
             new |= self._build_argument_columns(job)
             limits = self._recompute_limits(job)
@@ -316,7 +316,7 @@ class ChangeRequest:
             limits = replace_queue_limits(limits, job.queue, new["queue"])
         for option, given in self._given_limits_by_option.items():
             limits = replace_option(limits, option, given, new.get("queue", job.queue))
-        if limits != get_job_limits(job):
+        if limits != get_own_limits(job):
             new |= limits_to_column_values(limits)
         # Compare by repr(), because True == 1 although they are different arguments.
         changed = {
@@ -362,7 +362,7 @@ class ChangeRequest:
             registry.resolve(job.task),
             self._prepare_job(job.task).values,
         )
-        limits = get_job_limits(job)
+        limits = get_own_limits(job)
         if task.computed_limit_options:
             # The row doesn't say whether a limit came from the task's function or from
             # using(), so always replace the limit.

@@ -34,6 +34,7 @@ A due job is skipped if:
   in db/), or refused over 100 rows ahead of it (_start_jobs_one_by_one).
 - Its concurrency limit is reached, or leaves room only for an earlier job, or another
   claim has locked its concurrency key (concurrency/admission.py and rivals.py).
+- Its task or one of its keys is paused, or its task is throttled (live_limits/).
 - It has a rate limit or several concurrency keys, and one of those limits is reached
   (concurrency/waiting_lines.py).
 - It has a rate limit or several concurrency keys and the worker has no free thread for
@@ -61,7 +62,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 from django.db import Error, connections
-from django.db.models import QuerySet
+from django.db.models import Exists, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import (
@@ -71,12 +72,15 @@ from django_leasequeue.concurrency import (
     waiting_lines,
 )
 from django_leasequeue.concurrency.admission import LimitEnforcer, MissingSlotRowsError
+from django_leasequeue.concurrency.limit_keys import IS_ACTIVE, limit_keys_queryset
 from django_leasequeue.concurrency.rivals import RivalFinder
 from django_leasequeue.conf import conf
 from django_leasequeue.db.claim_order import LANE_ORDER, claim_sort_key
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
+from django_leasequeue.live_limits.task_keys import TaskKeyAttacher
+from django_leasequeue.live_limits.wakeups import wake_jobs_of_changed_keys
 from django_leasequeue.queues import queue_pauses
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked, Status
@@ -116,8 +120,10 @@ class ClaimRequest:
     free_threads: int | None = None
     # What the worker remembers from its earlier claims.
     memory: db.ClaimMemory | None = None
-    # The lanes with due suspects. The claim fills this in from its poll.
+    # The claim fills these in from its poll: the lanes with due suspects, and whether any
+    # task may be paused or throttled.
     suspect_lanes: Sequence[db.Lane] = ()
+    has_task_keys: bool = False
 
     @property
     def max_jobs_with_limits(self) -> int:
@@ -182,6 +188,7 @@ class _PollResult(NamedTuple):
     # must be checked again, and likewise for the end of a timed pause.
     seconds_until_due: list[float]
     suspect_lanes: list[db.Lane]
+    has_task_keys: bool
     processed_jobs_waiting_for_limits: bool
 
 
@@ -211,8 +218,10 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     sent_at = clock.now()
     poll = _poll_for_due_jobs(rows, request)
     started, waits = _StartedJobs([]), poll.seconds_until_due
-    if poll.suspect_lanes:
-        request = replace(request, suspect_lanes=poll.suspect_lanes)
+    if poll.suspect_lanes or poll.has_task_keys:
+        request = replace(
+            request, suspect_lanes=poll.suspect_lanes, has_task_keys=poll.has_task_keys
+        )
     # If nothing is due, no lock is taken and no transaction is opened.
     if poll.due_lanes:
         unwritable = db.get_unwritable_job_ids(rows.db)
@@ -255,37 +264,45 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     selection = request.selection
     queues = None if selection.has_wildcard else selection.named_queues
     poll = partial(db.poll_lanes, rows, queues, request.memory)
-    lanes, line_due_in, resume_in = poll()
-    if resume_in is not None and resume_in <= 0:
+    found, moved = poll(), False
+    if _has_passed(found.next_resume_in_seconds):
         queue_pauses.clear_ended_pauses(rows)
-        lanes, line_due_in, resume_in = poll()
-    moved = (
-        line_due_in is not None
-        and line_due_in <= 0
-        and waiting_lines.wake_jobs_in_waiting_lines(rows)
-    )
-    if moved:
-        lanes, line_due_in, resume_in = poll()
+        found = poll()
+    if _has_passed(found.next_key_wake_in_seconds) and wake_jobs_of_changed_keys(rows):
+        found, moved = poll(), True
+    # If that batch wasn't the last, the next claim goes on at once.
+    has_more_keys = moved and _has_passed(found.next_key_wake_in_seconds)
+    if _has_passed(
+        found.next_wake_in_seconds
+    ) and waiting_lines.wake_jobs_in_waiting_lines(rows):
+        found, moved = poll(), True
     ranked = sorted(
         (rank, claim_sort_key(lane.priority, lane.due_in_seconds), lane)
-        for lane in lanes
+        for lane in found.lanes
         if (rank := selection.get_queue_position(lane.queue)) is not None
     )
     lanes = [lane for *_, lane in ranked]
     requested = [lane for lane in lanes if lane.solo == request.solo]
     waits = [lane.due_in_seconds for lane in requested]
-    if line_due_in is not None and not request.solo:
-        waits.append(line_due_in)
-    if resume_in is not None:
-        waits.append(resume_in if resume_in > 0 else _LOCKED_PAUSE_POLL_SECONDS)
+    if found.next_wake_in_seconds is not None and not request.solo:
+        waits.append(found.next_wake_in_seconds)
+    for wait in found.next_resume_in_seconds, found.next_key_wake_in_seconds:
+        if wait is not None:
+            is_locked = wait <= 0 and not has_more_keys
+            waits.append(_LOCKED_PAUSE_POLL_SECONDS if is_locked else wait)
     return _PollResult(
         due_lanes=[lane for lane in requested if lane.due_in_seconds <= 0],
         seconds_until_due=waits,
         suspect_lanes=[
             lane for lane in lanes if lane.solo and lane.due_in_seconds <= 0
         ],
+        has_task_keys=found.has_task_keys,
         processed_jobs_waiting_for_limits=moved,
     )
+
+
+def _has_passed(seconds_left: float | None) -> bool:
+    return seconds_left is not None and seconds_left <= 0
 
 
 def _start_due_jobs(
@@ -303,8 +320,10 @@ def _start_due_jobs(
     try:
         # Take this slower path not only for jobs with limits, but also if the database
         # has refused to update some rows, because the fast path can't skip those rows.
-        if unwritable or any(
-            lane.may_have_concurrency_keys or lane.limited for lane in lanes
+        if (
+            unwritable
+            or request.has_task_keys
+            or any(lane.may_have_concurrency_keys or lane.limited for lane in lanes)
         ):
             return _start_with_limits(rows, request, targets, unwritable)
         return _start_without_limits(rows, request, targets)
@@ -350,6 +369,7 @@ def _start_with_limits(
     busy = set[int]() if any(target.is_limited for target in targets) else None
     suspects = [_get_due_jobs(rows, lane, []) for lane in request.suspect_lanes]
     rival_finder = RivalFinder(rows, request.selection.get_queue_position, suspects)
+    task_keys = TaskKeyAttacher(rows, request.has_task_keys)
     while True:
         admission = LimitEnforcer(rows, rival_finder, marking, busy)
         started: list[db.ClaimedJobRow] = []
@@ -363,7 +383,12 @@ def _start_with_limits(
                         else request.limit
                     )
                     started += _start_jobs_within_limits(
-                        rows, target, limit - len(started), admission, unwritable
+                        rows,
+                        target,
+                        limit - len(started),
+                        task_keys,
+                        admission,
+                        unwritable,
                     )
                     # Once the worker can take no more jobs with limits, don't go on to
                     # claim lower-priority jobs. Those would be prefetched and take each
@@ -383,6 +408,7 @@ def _start_with_limits(
                 busy = {*(busy or ()), *ids}
         else:
             admission.wake_jobs_if_slots_freed()
+            task_keys.wake_jobs_behind()
             # If nothing started because another worker had locked a limit's row, try
             # again with the jobs that don't need that limit.
             if started or not admission.should_release_locks:
@@ -400,6 +426,7 @@ def _start_jobs_within_limits(
     rows: QuerySet[Job],
     target: db.ClaimTarget,
     limit: int,
+    task_keys: TaskKeyAttacher,
     admission: LimitEnforcer,
     unwritable: Sequence[int],
 ) -> list[db.ClaimedJobRow]:
@@ -412,7 +439,7 @@ def _start_jobs_within_limits(
     for _ in range(_MAX_READS_PER_LANE):
         if len(started) >= limit:
             break
-        locked = db.lock_due_jobs(rows, target, read_size, unwritable)
+        locked = task_keys.update(db.lock_due_jobs(rows, target, read_size, unwritable))
         admitted, read_again = admission.select_startable_jobs(
             locked, limit - len(started)
         )
@@ -526,7 +553,7 @@ def claim_job(
 ) -> ClaimedJob | None:
     """Claim one pending job by its id, even if it isn't due, and return it.
 
-    The job is claimed even if its queue is paused, or if other jobs with its
+    The job is claimed even if its queue, task or key is paused, or if other jobs with its
     concurrency key have waited longer.
 
     Return None if the job isn't pending, has expired, waits for other jobs, would
@@ -543,9 +570,11 @@ def _claim_job(
     rows: QuerySet[Job], request: ClaimRequest, pk: int
 ) -> ClaimedJob | None:
     sent_at = clock.now()
-    queue = rows.filter(pk=pk).values_list("queue", flat=True).first()
-    if queue is None:
+    task_keys = limit_keys_queryset(rows).filter(IS_ACTIVE, task__gt="")
+    found = rows.filter(pk=pk).values_list("queue", Exists(task_keys)).first()
+    if found is None:
         return None
+    queue, request = found[0], replace(request, has_task_keys=found[1])
     target = db.ClaimTarget(
         token=request.token,
         worker=request.worker,
