@@ -4,7 +4,7 @@ Times are integer microseconds since the Unix epoch, from the database's clock, 
 rounding errors can't cause a limit to be exceeded.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
 
@@ -66,11 +66,7 @@ class RateWindow:
         # To keep the list short, merge starts that are close together into one item
         # with the later time. The earlier starts then count towards the limit for
         # slightly too long, which errs on the safe side.
-        bucket_size = (
-            1
-            if self.usage <= MAX_EXACT_START_TIMES
-            else max(self._length_micros // MAX_EXACT_START_TIMES, 1)
-        )
+        bucket_size = 1 if self.usage <= MAX_EXACT_START_TIMES else self._bucket_size
         if (
             self.recent_starts
             and self.recent_starts[-1][0] // bucket_size
@@ -79,3 +75,29 @@ class RateWindow:
             cost += self.recent_starts.pop()[1]
         self.recent_starts.append([self._now_micros, cost])
         self.job_starts_to_save = self.recent_starts
+
+    def refund(self, started_at: int, cost: int) -> bool:
+        """Take back `cost` from the start at `started_at`. Return False if it no longer counts.
+
+        The caller must not take back more than that start has added.
+        """
+        # If the start was merged, its item has a later time in the same bucket.
+        index = bisect_left(self.recent_starts, started_at, key=itemgetter(0))
+        is_recent = started_at > self._now_micros - self._length_micros
+        if not is_recent or index == len(self.recent_starts):
+            return False
+        item = self.recent_starts[index]
+        if item[0] // self._bucket_size != started_at // self._bucket_size:
+            return False
+        cost = min(cost, item[1])
+        item[1] -= cost
+        self.usage -= cost
+        if not item[1]:
+            # Starts without a cost would never be merged, and could make the list long.
+            del self.recent_starts[index]
+            self.job_starts_to_save = [one for one in self.job_starts_to_save if one[1]]
+        return True
+
+    @property
+    def _bucket_size(self) -> int:
+        return max(self._length_micros // MAX_EXACT_START_TIMES, 1)

@@ -146,6 +146,13 @@ async def atell_progress(context, path):
     _report_progress(context, path)
 
 
+@task(takes_context=True)
+def report_cost(context, path, cost):
+    """Announce '<pid> started', wait to be released, and report the cost of the rate "tokens"."""
+    _announce_and_wait(path, "started")
+    context.set_cost("tokens", cost)
+
+
 def _report_progress(context, path):
     for done in range(100):
         context.progress(done, 100, "rows")

@@ -113,3 +113,17 @@ def test_start_times_are_merged_once_the_window_has_many_starts():
     window = RateWindow(window.job_starts_to_save, 1, 3)
     window.record_job_start()
     assert window.job_starts_to_save == [[1, MAX_EXACT_START_TIMES - 1], [3, 2]]
+
+
+def test_refund_finds_a_start_that_was_merged_into_a_later_one():
+    window = RateWindow([[1000, 300]], 1, 2000)
+    window.record_job_start(400)
+    assert window.refund(1000, 100)
+    assert (window.job_starts_to_save, window.usage) == ([[2000, 600]], 600)
+
+
+@pytest.mark.parametrize("started_at", [999, 5000, 20_000])
+def test_refund_of_an_old_or_missing_start_takes_nothing_from_others(started_at):
+    window = RateWindow([[1000, 5], [10_000, 5]], 1, 1_000_999)
+    assert not window.refund(started_at, 5)
+    assert window.job_starts_to_save == [[1000, 5], [10_000, 5]]
