@@ -49,8 +49,8 @@ class Comparison:
         Return the model's result.
         """
         real = self.driver.apply(call_)
-        if call_.operation == "claim":
-            call_ = call("claim", **call_.arguments, started=real)
+        if call_.operation in ("claim", "claim_job"):
+            call_ = call(call_.operation, **call_.arguments, started=real)
         expected = self.model.apply(call_)
         if not agrees(call_, real, expected, self.model):
             raise AssertionError(f"{call_} answers {real}, and the model {expected}.")
@@ -90,7 +90,8 @@ def agrees(call_, real, expected, model, in_transaction=False):
         if in_transaction:
             # Requests to a running job are only written to its row after the commit.
             optional_causes |= {"cancel_requested", "terminate", "superseded"}
-        if in_transaction or any(j.limits or j.expires_at for j in model.jobs.values()):
+        may_block = any(j.limits or j.expires_at for j in model.jobs.values())
+        if in_transaction or may_block or model.changed_keys:
             # Until a claim notices that a limit is full or that a job has expired, the
             # real queue reports the job as waiting for its turn.
             real, expected = (
@@ -98,6 +99,9 @@ def agrees(call_, real, expected, model, in_transaction=False):
                 expected - _WAITING_FOR_TURN_CAUSES,
             )
             optional_causes.add("blocked")
+        job = model.jobs.get(call_.arguments["job"])
+        if job and job.status == "pending" and model._may_count_earlier_runs(job):
+            expected = expected | {"blocked"}
         if any(job.turn for job in model.jobs.values()):
             # The model doesn't know whether a turn is ahead of a job without a share.
             real, expected = real - {"next", "behind"}, expected - {"next", "behind"}

@@ -9,7 +9,7 @@ from copy import deepcopy
 from enum import Enum
 from functools import partial
 
-from tests.model.reference import UNFINISHED_STATUSES, call
+from tests.model.reference import TRANSACTIONAL_STATE, UNFINISHED_STATUSES, call
 
 # The search for an allowed end state stops after about this many candidates.
 MAX_END_STATES = 600
@@ -289,8 +289,8 @@ class Replay:
                 self.model, self.deferred = shared
             before, own = deepcopy(self.model), private[0]
             yield
-            _copy_changes(before.jobs, self.model.jobs, own.jobs)
-            _copy_changes(before.pause_ends, self.model.pause_ends, own.pause_ends)
+            for name in TRANSACTIONAL_STATE:
+                _copy_changes(*(getattr(m, name) for m in (before, self.model, own)))
 
     def action(self, operation, real, jobs, may_skip=False, **arguments):
         """Apply a queryset method such as cancel(), allowing for the documented races.

@@ -25,7 +25,7 @@ from tests.model.comparison import (
     describe_differences,
 )
 from tests.model.documented_races import DEADLOCK, allowed_end_states, possible_races
-from tests.model.driver import WORKER_NAME, Driver, get_model_pause_ends, get_model_rows
+from tests.model.driver import WORKER_NAME, Driver, get_model_controls, get_model_rows
 from tests.model.random_calls import (
     CALLER_WEIGHTS,
     FEATURES,
@@ -157,15 +157,15 @@ class ScenarioRunner:
         possible = possible_races(names != sorted(names), may_meet_lock, waited_long)
         results, rows = driver.replace_ids(outcomes), driver.rows()
         claim = _build_claim_for_all_jobs(rows)
-        pause_ends = driver.pause_ends()
-        end_state = results, rows, pause_ends, claim and driver.apply(claim), possible
+        controls = driver.controls()
+        end_state = results, rows, controls, claim and driver.apply(claim), possible
         if end_state not in self._verified_end_states:
             if problem := self._check_end_state(*end_state):
                 raise ModelMismatch(format_failure(problem))
             self._verified_end_states.append(end_state)
         return schedule
 
-    def _check_end_state(self, results, rows, pause_ends, started, possible):
+    def _check_end_state(self, results, rows, controls, started, possible):
         """Return None if the end state is allowed, otherwise how it differs from the
         closest ones.
         """
@@ -174,9 +174,9 @@ class ScenarioRunner:
             self.model, self.calls, results, possible
         ):
             mismatches = describe_differences(rows, get_model_rows(model))
-            if pause_ends != (model_ends := get_model_pause_ends(model)):
+            if controls != (model_controls := get_model_controls(model)):
                 mismatches.append(
-                    f"Pauses end at {pause_ends}, in the model {model_ends}."
+                    f"Pauses and overrides are {controls}, in the model {model_controls}."
                 )
             for call_, real, model_result in zip(
                 self.calls, results, expected, strict=True

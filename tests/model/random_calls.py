@@ -10,13 +10,13 @@ from itertools import count
 
 from hypothesis import strategies as st
 
-from tests.model.reference import LOOP_LENGTH, UNFINISHED_STATUSES, call
+from tests.model.reference import KEY_PERIODS, LOOP_LENGTH, UNFINISHED_STATUSES, call
 
 # Maps each feature to the percentage of examples that enable it.
 FEATURES = {
     "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
     "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25, "waits": 40, "loops": 20,
-    "shares": 30, "terminate": 50, "costs": 20,
+    "shares": 30, "terminate": 50, "costs": 20, "live limits": 35,
 }  # fmt: skip
 # Maps operations to the feature without which they aren't drawn.
 REQUIRED_FEATURES = {
@@ -24,6 +24,9 @@ REQUIRED_FEATURES = {
     "give_turns": "shares",
     "context_each": "loops",
     **dict.fromkeys(["context_sleep", "context_wait_for", "job_signal"], "waits"),
+    **dict.fromkeys(
+        ["pause_key", "resume_key", "override", "reset", "set_cost"], "live limits"
+    ),
 }
 # No duration is a whole number of minutes, so none ends exactly at the time of a call.
 # See comparison.SECONDS_PER_STEP.
@@ -35,12 +38,13 @@ CALLER_WEIGHTS = {
     "cancel": 4, "retry": 6, "change": 4, "force_release": 2, "run_now": 1, "remove": 2,
     "prune": 2, "pause": 2, "resume": 10, "wait": 1, "why": 1,
     "job_cancel": 1, "job_retry": 1, "job_wait": 1, "resume_jobs": 3, "job_resume": 2,
-    "job_signal": 8,
+    "job_signal": 8, "pause_key": 7, "resume_key": 8, "override": 7, "reset": 4,
 }  # fmt: skip
 WORKER_WEIGHTS = {
     "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
     "record_step": 4, "predecessors": 10, "cancel_requested": 1,
     "context_each": 16, "context_sleep": 12, "context_wait_for": 24, "give_turns": 16,
+    "set_cost": 12,
 }  # fmt: skip
 TRANSACTION_WEIGHTS = CALLER_WEIGHTS | {
     "dispatch": 20, "dispatch_many": 5, "cancel": 18, "force_release": 8, "atomic": 5, "prune": 0,
@@ -128,6 +132,12 @@ class RandomCalls:
             return True
         if operation == "resume":
             return bool(model.paused)
+        if operation == "resume_key":
+            return bool(model.key_pause_ends)
+        if operation == "reset":
+            return bool(model.overrides)
+        if operation == "set_cost":
+            return bool(self._rate_usage_of_runs())
         if operation.startswith("context_"):
             return bool(self._unsuspended_runs())
         if operation == "predecessors":
@@ -198,6 +208,23 @@ class RandomCalls:
         return [
             run for run in self._model.runs if run not in self._model.suspended_runs
         ]
+
+    def _rate_usage_of_runs(self):
+        return [u for u in self._model.rate_usage if u.run in self._model.runs]
+
+    def _random_key(self):
+        """Return the key of a job's limit or task, or one that future jobs may have."""
+        jobs = self._model.jobs.values()
+        keys = [limit.key for job in jobs for limit in job.limits]
+        if self._maybe(1, 3) or not keys:
+            keys = [*(job.task_key for job in jobs), "k"]
+        return self._one_of(keys)
+
+    def _random_period(self, key):
+        """Return the argument `per`. It may be missing or wrong."""
+        if self._maybe(1, 4):
+            return self._one_of([{}, {}, {"per": 150}])
+        return {"per": self._one_of(KEY_PERIODS.get(key, [None])) or 0}
 
     def _runs_of_followers(self):
         jobs = self._model.jobs.values()
@@ -274,6 +301,8 @@ class RandomCalls:
         if self._maybe_use_feature("rate", 2, 3):
             periods = self._one_of([[930], [930], [150], [150, 930]])
             spec["rate"] = [("r", self._one_of([1, 1, 2]), per) for per in periods]
+        if "rate" in spec and self._maybe_use_feature("live limits", 1, 4):
+            spec["rate"] = [("k", 2, 930)]  # One pause covers both limits of this key.
         if self._maybe_use_feature("costs", 4, 5):
             cost = self._one_of([4, 1, 3, 6, 10])
             spec["rate"] = [*spec.get("rate", ()), ("c", 10, 930, cost)]
@@ -374,6 +403,23 @@ class RandomCalls:
     def resume(self):
         return {"queue": self._one_of([*sorted(self._model.paused), "default"])}
 
+    def pause_key(self):
+        return {"key": self._random_key()} | (
+            self._random_end() if self._maybe() else {}
+        )
+
+    def resume_key(self):
+        return {"key": self._one_of(sorted(self._model.key_pause_ends))}
+
+    def override(self):
+        key = self._random_key()
+        limit = self._one_of([3, 7, 20] if key == "c" else [1, 1, 2, 3])
+        return {"key": key, "limit": limit, **self._random_period(key)}
+
+    def reset(self):
+        key = self._one_of([key for key, _ in self._model.overrides])
+        return {"key": key} | (self._random_period(key) if self._maybe() else {})
+
     def job_retry(self):
         return {"job": self._random_job()}
 
@@ -444,6 +490,11 @@ class RandomCalls:
 
     def progress(self):
         return {"run": self._random_run(), "value": self._one_of([1, 2])}
+
+    def set_cost(self):
+        usage = self._one_of(self._rate_usage_of_runs())
+        key = "l" if self._maybe(1, 10) else usage.key
+        return {"run": usage.run, "key": key, "cost": self._one_of([0, 0, 1, 2, 5, 12])}
 
     def record_step(self):
         return {"run": self._random_run(), "step": self._random_step_name()}

@@ -44,12 +44,17 @@ DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
 DERIVED_SHARE_KEY, DERIVED_SHARE_WEIGHT = "share{}", 2
 # The task "delayed" has this delay.
 TASK_DELAY = 930
+# The periods of the limits that the project declares for each key. A concurrency key has
+# the period None. Any other key has only that.
+KEY_PERIODS = {"k": [None, 930], "r": [150, 930], "c": [930], "queue:metered": [930]}
 # Every loop iterates over range(LOOP_LENGTH).
 LOOP_LENGTH, LOOP_BATCH_SIZE = 7, 3
 
 # The number of rounds of turns by which one share may get ahead of another.
 MAX_LEAD = 2
 UNFINISHED_STATUSES = ("pending", "running")
+# The attributes of Model that a rollback restores.
+TRANSACTIONAL_STATE = ("jobs", "pause_ends", "key_pause_ends", "overrides")
 # Maps a job's status to the exception that is raised when its result is requested.
 RESULT_ERRORS_BY_STATUS = {
     "failed": "JobFailed",
@@ -88,6 +93,17 @@ class Limit(NamedTuple):
     limit: int
     per: int | None = None
     cost: int = 1
+
+
+@dataclass
+class Usage:
+    """The part of a rate that a run has used. It counts for one period from `time`."""
+
+    run: tuple
+    key: str
+    per: int
+    time: int
+    cost: int
 
 
 class Turn(NamedTuple):
@@ -170,6 +186,9 @@ class Job:
     next_arg: int | None = None
     next_run_at: int | None = None
     superseded_by: int | None = None
+    # Whether the run counts against an override of the task, since it started under that.
+    is_throttled: bool = field(default=False, compare=False)
+    may_be_throttled: bool = field(default=False, compare=False)
 
     # Crash tracking. After ISOLATE_AFTER recoveries a job is a suspect, which means that it
     # runs in a process of its own. `lost_alone` counts the crashes in such a process.
@@ -182,6 +201,10 @@ class Job:
     @property
     def concurrency_key(self):
         return next((limit.key for limit in self.limits if limit.per is None), None)
+
+    @property
+    def task_key(self):
+        return f"task:{self.task}"
 
     @property
     def has_records(self):
@@ -215,10 +238,11 @@ class Model:
         self.now = 0
         self.jobs = {}  # Maps name to Job, in creation order.
         self.pause_ends = {}  # Maps each queue to the end of its last pause.
+        self.key_pause_ends = {}  # The same for each key. A task's key is "task:NAME".
+        self.overrides = {}  # Maps (key, period) to the limit that replaces the jobs' own.
+        self.changed_keys = set()  # The keys that were ever paused or overridden.
         self.sweeps = 0
-        # Has one (key, period, time, cost) entry for each time that a claim used up part
-        # of a rate limit.
-        self.rate_usage = []
+        self.rate_usage = []  # Contains Usage objects, oldest first.
         # Maps (job name, claim count) to the worker's token, for each run that its
         # worker has not ended yet. This includes runs that have lost their lease.
         self.runs = {}
@@ -242,12 +266,12 @@ class Model:
 
         If `commit` is False, all of their changes are rolled back.
         """
-        saved_jobs, was_in_transaction = deepcopy(self.jobs), self.in_transaction
-        pause_ends, self.in_transaction = dict(self.pause_ends), True
+        saved = {name: deepcopy(getattr(self, name)) for name in TRANSACTIONAL_STATE}
+        was_in_transaction, self.in_transaction = self.in_transaction, True
         results = [self.apply(call) for call in calls]
         self.in_transaction = was_in_transaction
         if not commit:
-            self.jobs, self.pause_ends = saved_jobs, pause_ends
+            vars(self).update(saved)
         return results
 
     # --- Dispatching (tasks.md, options.md, dedup.md)
@@ -739,16 +763,72 @@ class Model:
 
     def pause(self, queue, seconds=inf, until=None):
         """Pause a queue or extend its pause, and return whether that changed anything."""
+        return self._extend_pause(self.pause_ends, queue, seconds, until)
+
+    def _extend_pause(self, ends, name, seconds, until):
         end = self.now + seconds if until is None else until
-        if end <= max(self.now, self.pause_ends.get(queue, 0)):
+        if end <= max(self.now, ends.get(name, 0)):
             return False
-        self.pause_ends[queue] = end
+        ends[name] = end
         return True
 
     def resume(self, queue):
         was_paused = queue in self.paused
         self.pause_ends.pop(queue, None)
         return was_paused
+
+    # --- Pausing keys and tasks, and overriding their limits (concurrency.md). None of
+    # this changes a job. Each call returns whether it has changed anything.
+
+    @property
+    def paused_keys(self):
+        return {key for key, end in self.key_pause_ends.items() if end > self.now}
+
+    def pause_key(self, key, seconds=inf, until=None):
+        """Pause a task, or a concurrency key and all rates with that key."""
+        self.changed_keys.add(key)
+        return self._extend_pause(self.key_pause_ends, key, seconds, until)
+
+    def resume_key(self, key):
+        was_paused = key in self.paused_keys
+        self.key_pause_ends.pop(key, None)
+        return was_paused
+
+    def override(self, key, limit, per=None):
+        """Replace one limit of the key in all jobs, or limit a task's running jobs."""
+        name = key, _choose_period(key, per)
+        if name not in self.overrides:
+            for job in self.jobs.values():
+                job.is_throttled &= job.task_key != key
+        is_changed = self.overrides.get(name) != limit
+        self.overrides[name] = limit
+        self.changed_keys.add(key)
+        return is_changed
+
+    def reset(self, key, per=None):
+        """End the key's overrides, or only the one with this period."""
+        names = [name for name in self.overrides if name[0] == key]
+        if names and per is not None:
+            names = self.overrides.keys() & {(key, _choose_period(key, per))}
+        for name in names:
+            del self.overrides[name]
+        return bool(names)
+
+    def _limits_in_force(self, job):
+        """Return the job's limits with their overrides, and any override of its task."""
+        limits = [
+            limit._replace(
+                limit=self.overrides.get((limit.key, limit.per), limit.limit)
+            )
+            for limit in job.limits
+        ]
+        if throttle := self.overrides.get((job.task_key, None)):
+            limits.append(Limit(job.task_key, throttle))
+        return limits
+
+    def _is_paused_by_key(self, job):
+        keys = {job.task_key, *(limit.key for limit in job.limits)}
+        return bool(keys & self.paused_keys)
 
     # --- Job instance methods and status queries
 
@@ -835,6 +915,7 @@ class Model:
             due_later=not is_due and not job.awaits_retry,
             retry_later=not is_due and job.awaits_retry,
             queue_paused=job.queue in self.paused,
+            key_paused=self._is_paused_by_key(job),
             awaits_jobs=job.awaits_jobs,
             awaits_group=job.after_group,
             blocked=any(limit.per is None for limit in full_limits),
@@ -862,7 +943,10 @@ class Model:
         runs, chosen = set(), self._get_jobs({name for name, _ in started or ()})
         ready = self._ready_jobs(queues, alone)
         unclaimed = [
-            job for job in ready if started and job not in chosen and not job.limits
+            job
+            for job in ready
+            if started and job not in chosen
+            if not job.limits and job.task_key not in self.changed_keys
         ]
         for job in self._put_smaller_limits_first(ready, chosen, limit):
             if len(runs) == limit or self._full_limits(job):
@@ -880,6 +964,7 @@ class Model:
                     self._may_skip(job, chosen, limit)
                     or self._may_yield(job, queues)
                     or self._may_leave_room(job)
+                    or self._may_count_earlier_runs(job)
                 )
             ):
                 runs.add(self._start_run(job, token))
@@ -888,8 +973,9 @@ class Model:
     def _must_yield_to_suspects(self, job):
         """Return whether an earlier suspect of the job's queue gets the only slot of its key."""
         return any(
-            other.limits == [Limit(other.concurrency_key, 1)]
-            and other.limits[0] in job.limits
+            self._limits_in_force(other) == [Limit(other.concurrency_key, 1)]
+            and Limit(other.concurrency_key, 1) in self._limits_in_force(job)
+            and other.task_key not in self.changed_keys
             and other.claim_order[:2] < job.claim_order[:2]
             and not _may_pass_by_turn(job, other)
             for other in self._ready_jobs([job.queue], alone=True)
@@ -913,6 +999,7 @@ class Model:
             (other.queue, other.suspect) == (job.queue, job.suspect)
             and (other.claim_order, other.name) < (job.claim_order, job.name)
             and len(other.limits) == 1
+            and other.task_key not in self.changed_keys
             and self._blocking_causes(other) == {"rate_limited"}
             and not (self._has_expired(other) or other.turn or job.turn)
             for other in self._rivals_with_a_cost(job)
@@ -923,39 +1010,59 @@ class Model:
         return any(
             limit.cost > 1 and other.run_at + limit.per <= self.now
             for other in self._rivals_with_a_cost(job)
-            if other.queue != job.queue
+            if other.queue != job.queue and not self._is_paused_by_key(other)
             for limit in other.limits
         )
 
+    def _may_count_earlier_runs(self, job):
+        """Return whether a task's override is used up if all its running jobs count.
+
+        A run from before the override may count if the task was paused or overridden earlier.
+        """
+        running = [
+            other
+            for other in self._slot_holders()
+            if other.task == job.task and other.may_be_throttled
+        ]
+        return len(running) >= self.overrides.get((job.task_key, None), inf)
+
+    def _may_have_multiple_limits(self, job):
+        """Return whether the job has a rate or several limits, if its task counts as one."""
+        has_task_limit = job.task_key in self.changed_keys
+        return job.has_rate_or_multiple_limits or bool(job.limits and has_task_limit)
+
+    def _limit_names(self, job):
+        """Return the (key, period) of each limit for which the job may have to take turns."""
+        return {(limit.key, limit.per) for limit in self._limits_in_force(job)}
+
     def _may_yield(self, job, queues):
         """Return whether an earlier job may have kept its turn for one of the job's limits."""
-
-        def names(limits):
-            return {(limit.key, limit.per) for limit in limits}
+        names = self._limit_names
 
         def may_yield_to_suspect(other):
             return not other.suspect and any(
-                names(suspect.limits) & names(other.limits)
+                names(suspect) & names(other)
                 and suspect.claim_order < other.claim_order
                 for suspect in self._ready_jobs([other.queue], alone=True)
             )
 
         def may_keep_turn(other):
             causes = self._blocking_causes(other)
-            if other.recoveries and causes <= {"blocked", "rate_limited"}:
+            # A recovered job keeps its turn until a claim has found it held back.
+            if other.recoveries and causes <= {"blocked", "rate_limited", "key_paused"}:
                 return True
-            if not other.has_rate_or_multiple_limits:
+            if not self._may_have_multiple_limits(other):
                 return False
             if not causes:
                 return job.suspect or may_yield_to_suspect(other)
             # No slot is kept for a job that waits only for a rate.
-            shares_rate = any(per for _, per in names(other.limits) & names(job.limits))
+            shares_rate = any(per for _, per in names(other) & names(job))
             return causes <= {"blocked", "rate_limited"} and (
                 "blocked" in causes or shares_rate
             )
 
         return any(
-            names(other.limits) & names(job.limits) and may_keep_turn(other)
+            names(other) & names(job) and may_keep_turn(other)
             for other in self.jobs.values()
             if other.status == "pending" and other is not job
             if other.queue in queues[: queues.index(job.queue) + 1]
@@ -974,7 +1081,8 @@ class Model:
             overtaken = (
                 index
                 for index, other in enumerate(ordered)
-                if job in chosen and other in chosen and _has_smaller_limit(job, other)
+                if job in chosen and other in chosen
+                if _has_smaller_limit(*map(self._limits_in_force, (job, other)))
                 if self._may_skip(other, [job], limit)
             )
             ordered.insert(next(overtaken, len(ordered)), job)
@@ -986,36 +1094,46 @@ class Model:
         """
 
         def shared_limits(limits):
-            return {(o.key, o.per) for o in limits} & {
-                (o.key, o.per) for o in job.limits
-            }
+            return {(o.key, o.per) for o in limits} & self._limit_names(job)
 
         for other in chosen:
+            are_rivals = shared_limits(self._limits_in_force(other))
             # Jobs that share a limit are ordered only within the same queue.
-            if other.queue != job.queue and shared_limits(other.limits):
+            if other.queue != job.queue and are_rivals:
                 return True
             # Jobs with a rate or with several limits are claimed separately from all
             # other jobs, so the two categories may overtake each other.
-            is_competing = len(chosen) == limit or job.limits
+            is_competing = len(chosen) == limit or self._limits_in_force(job)
             is_other_category = (
                 other.has_rate_or_multiple_limits != job.has_rate_or_multiple_limits
             )
             # A claim starts with the category that has the longest-waiting job, even if
-            # a full limit blocks that job.
+            # a full limit or a pause blocks that job.
             has_older = any(
                 candidate.has_rate_or_multiple_limits
                 == other.has_rate_or_multiple_limits
                 and (candidate.run_at < job.run_at or candidate.turn)
                 for candidate in self.jobs.values()
-                if candidate.status == "pending" and self._full_limits(candidate)
+                if candidate.status == "pending"
+                if self._full_limits(candidate) or self._is_paused_by_key(candidate)
                 if (candidate.queue, candidate.priority)
                 == (other.queue, other.priority)
             )
             may_overtake = is_other_category and (limit > 1 or has_older)
             if is_competing and may_overtake and other.priority == job.priority:
                 return True
-            takes_place = len(chosen) == limit or shared_limits(other.limits)
+            takes_place = len(chosen) == limit or are_rivals
             if takes_place and _may_pass_by_turn(other, job):
+                return True
+            # A task's key may have moved either job into the other category.
+            if (
+                takes_place
+                and other.priority == job.priority
+                and any(
+                    self._may_have_multiple_limits(j) != j.has_rate_or_multiple_limits
+                    for j in (job, other)
+                )
+            ):
                 return True
         # The job may have to wait behind an earlier job with the same key, if that job
         # is blocked by a smaller limit or needs another process (only one of the two is
@@ -1024,24 +1142,28 @@ class Model:
         earlier = jobs[: jobs.index(job)]
         earlier += [other for other in jobs if _may_pass_by_turn(other, job)]
         return any(
-            shared_limits(
-                self._full_limits(candidate)
-                if candidate.suspect == job.suspect
-                else candidate.limits
-            )
+            # A paused job holds up no rate. It may learn of its pause only once it gets a slot.
+            not (per and self._is_paused_by_key(candidate))
             for candidate in earlier
             if candidate.status == "pending" and candidate.queue == job.queue
+            for _, per in shared_limits(
+                self._full_limits(candidate)
+                if candidate.suspect == job.suspect
+                else self._limits_in_force(candidate)
+            )
         )
 
-    def claim_job(self, token, job):
-        """Claim a specific job, even if it isn't due or its queue is paused.
+    def claim_job(self, token, job, started=True):
+        """Claim a specific job, even if it isn't due or is paused. Overrides apply.
 
-        Return the new run, or None if the job can't start.
+        Return the new run, or None if the job can't start. `started` is as for claim().
         """
         job = self.jobs.get(job)
         if job is None or job.status != "pending" or self._has_expired(job):
             return None
         if job.awaits_jobs or job.after_group or self._full_limits(job):
+            return None
+        if not started and self._may_count_earlier_runs(job):
             return None
         return self._start_run(job, token)
 
@@ -1056,24 +1178,33 @@ class Model:
         return sorted(ready, key=lambda job: (queues.index(job.queue), job.claim_order))
 
     def _full_limits(self, job):
-        """Return the job's concurrency and rate limits that have no capacity left."""
+        """Return the job's concurrency and rate limits that have no capacity left.
+
+        A job that costs more than an override starts once the rate's window is empty.
+        """
 
         def used(key, per):
             if per:
                 return sum(
-                    cost
-                    for *name, started, cost in self.rate_usage
-                    if name == [key, per] and started + per > self.now
+                    usage.cost
+                    for usage in self.rate_usage
+                    if (usage.key, usage.per) == (key, per)
+                    and usage.time + per > self.now
                 )
-            running = (j for j in self.jobs.values() if j.status == "running")
-            holders = (j for j in running if j.lease_ends > self.now)
+            holders = self._slot_holders()
+            if key == job.task_key:
+                return sum(j.is_throttled for j in holders if j.task == job.task)
             return sum((o.key, o.per) == (key, None) for j in holders for o in j.limits)
 
         return [
             limit
-            for limit in job.limits
-            if used(limit.key, limit.per) + limit.cost > limit.limit
+            for limit in self._limits_in_force(job)
+            if used(limit.key, limit.per) > max(limit.limit - limit.cost, 0)
         ]
+
+    def _slot_holders(self):
+        running = (job for job in self.jobs.values() if job.status == "running")
+        return [job for job in running if job.lease_ends > self.now]
 
     def _start_run(self, job, token):
         """Mark the job as running under a new lease, and return the run as (name, claim count)."""
@@ -1081,8 +1212,10 @@ class Model:
         job.claimed_at, job.lease_ends = self.now, self.now + LEASE
         job.is_first_run, job.has_started = not job.has_started, True
         job.awaits_retry = False
+        job.is_throttled = (job.task_key, None) in self.overrides
+        job.may_be_throttled = job.task_key in self.changed_keys
         self.rate_usage += [
-            (limit.key, limit.per, self.now, limit.cost)
+            Usage((job.name, job.claims), limit.key, limit.per, self.now, limit.cost)
             for limit in job.limits
             if limit.per
         ]
@@ -1106,7 +1239,11 @@ class Model:
             if not (job.awaits_jobs or job.after_group or job.suspect)
         ]
         # Beside jobs without a share or with limits, fairness takes several sweeps.
-        mixed_lanes = {job.lane for job in due if job.limits or not job.share}
+        mixed_lanes = {
+            job.lane
+            for job in due
+            if job.limits or job.task_key in self.changed_keys or not job.share
+        }
         rounds = Counter()
         for job in sorted(due, key=lambda job: job.run_at):
             if any(_is_pinned_behind(job, other) for other in due):
@@ -1155,6 +1292,21 @@ class Model:
         if job := self._get_leased_job(run):
             job.progress = value
         return job is not None
+
+    def set_cost(self, run, key, cost):
+        """Correct what the run has used of its rates with this key.
+
+        An excess counts from now on. A refund is taken from the run's newest usage first.
+        """
+        usages = [u for u in self.rate_usage if (u.run, u.key) == (run, key)]
+        for per in {usage.per for usage in usages}:
+            remaining = cost
+            for usage in usages:
+                if usage.per == per:
+                    usage.cost = min(usage.cost, remaining)
+                    remaining -= usage.cost
+            if remaining:
+                self.rate_usage.append(Usage(run, key, per, self.now, remaining))
 
     def record_step(self, run, step):
         job = self._get_leased_job_or_abort(run)
@@ -1565,11 +1717,19 @@ def _unreceived_signals(job):
     }
 
 
-def _has_smaller_limit(job, other):
+def _choose_period(key, per):
+    """Return the period of the key's limit that `per` names. 0 names the concurrency key."""
+    periods = [p for p in KEY_PERIODS.get(key, [None]) if per in (None, p or 0)]
+    if len(periods) != 1:
+        raise ExpectedError("ValueError")
+    return periods[0]
+
+
+def _has_smaller_limit(limits, others):
     return any(
         (a.key, a.per) == (b.key, b.per) and a.limit < b.limit
-        for a in job.limits
-        for b in other.limits
+        for a in limits
+        for b in others
     )
 
 

@@ -472,6 +472,36 @@ def _pauses():
         )
 
 
+def _live_limits():
+    """A change of a key or task meets a claim, the end of a run, or another change."""
+    limits = {
+        "key": ("k", {"concurrency": [("k", 1)]}),
+        "rate": ("c", {"rate": [("c", 10, 930, 6)]}),
+        "task": ("task:plain", {"concurrency": [("l", 2)]}),
+    }
+    for kind, (key, options) in limits.items():
+        jobs = [dispatch(name, **options) for name in (1, 2)]
+        per = 930 if kind == "rate" else 0
+        pause, resume = call("pause_key", key=key), call("resume_key", key=key)
+        lower = call("override", key=key, limit=1, per=per)
+        higher = call("override", key=key, limit=20, per=per)
+        reset, timed = call("reset", key=key), call("pause_key", key=key, seconds=930)
+        full = [*jobs, lower, claim(1, limit=2)]
+        for name, scenario in {
+            "pause-claim": Scenario(jobs, pause, claim()),
+            "pause-timed": Scenario(jobs, pause, timed),
+            "pause-override": Scenario(jobs, pause, lower),
+            "resume-claim": Scenario([*jobs, pause], resume, claim()),
+            "resume-blocked": Scenario([*jobs, pause, claim(1)], resume, claim()),
+            "resume-pause": Scenario([*jobs, timed, claim(1)], resume, pause),
+            "raise-claim": Scenario(full, higher, claim()),
+            "pause-success": Scenario(full, pause, settle(1)),
+            "reset-claim": Scenario(full, reset, claim()),
+            "reset-success": Scenario(full, reset, settle(1)),
+        }.items():
+            yield f"{kind}-{name}", scenario
+
+
 def _shares():
     """Yield scenarios in which job 1 changes while a sweep gives it a turn, or moves its turn."""
     sweep = call("give_turns")
@@ -584,6 +614,7 @@ def _all_scenarios():
         _signals,
         _sleeps,
         _pauses,
+        _live_limits,
         _shares,
         _batches,
         _transactions,

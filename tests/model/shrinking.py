@@ -20,6 +20,9 @@ _REQUIRED_ARGUMENTS = {
     "run",
     "calls",
     "specs",
+    "key",
+    "cost",
+    "outcomes",
 }
 
 

@@ -11,7 +11,7 @@ import pytest
 from django_leasequeue import Concurrency, Dedup, JobSpec
 from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.managers import JobQuerySet
-from django_leasequeue.models import Job, Queue
+from django_leasequeue.models import Job, LimitKey, Queue
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.states import StepKind
 from tests.model import random_calls, reference
@@ -29,7 +29,8 @@ NAMES_IN_MODEL = {
 }
 # Maps names that the model omits (separated by spaces) to the reason.
 NOT_MODELLED = {
-    "pending due running expired finished group of_task counts paused": "only filter or count",
+    "pending due running expired finished group of_task counts": "only filter or count",
+    "paused overridden": "only filter",
     "call_forgotten prune_slots": "change nothing visible; the driver calls them",
     "start_left_behind": "only for rows that release 0.1.0 has written",
     "renew_own": "only inside the transaction of a task",
@@ -92,6 +93,10 @@ def test_every_public_method_is_modelled():
         "resume_jobs" if name == "resume" else name
         for name in get_public_methods(JobQuerySet)
     } | get_public_methods(type(Queue.objects.all()))
+    methods |= {
+        f"{name}_key" if name in ("pause", "resume") else name
+        for name in get_public_methods(type(LimitKey.objects.all()))
+    }
     assert not get_unmodelled_names(methods, get_public_methods(Model))
     instance_methods = {
         method.removeprefix("job_") for method in get_public_methods(Model) - {"resume"}

@@ -415,3 +415,75 @@ def test_job_is_isolated_after_its_queues_number_of_recoveries(step):
     # The job stays a suspect, although its new queue would allow another recovery.
     step(call("change", jobs=[1], queue="metered"))
     assert step(call("claim", token=4, queues=["metered"], alone=True)) == {(1, 3)}
+
+
+def claim(token, *queues):
+    return call("claim", token=token, queues=[*queues] or ["default"], limit=10)
+
+
+@pytest.mark.parametrize("key", ["k", "r", "task:plain"])
+def test_pause_holds_waiting_and_future_jobs_except_from_claim_job(step, key):
+    limits = {"concurrency": [("k", 3)], "rate": [("r", 3, 930)]}
+    step(call("dispatch", name=1, **limits))
+    assert step(call("pause_key", key=key, seconds=330))
+    step(call("dispatch", name=2, **limits))
+    assert step(claim(1)) == set()
+    assert step(call("why", job=1)) == {"key_paused"}
+    assert step(call("claim_job", token=2, job=2)) == (2, 1)
+    assert step(claim(3)) == set()
+    assert step(claim(4)) == {(1, 1)}
+
+
+def test_paused_task_still_supersedes_and_gets_the_limit_of_its_new_queue(step):
+    step(call("dispatch", name=1, concurrency=CONCURRENCY))
+    step(call("dispatch_many", specs=[{"name": name} for name in (2, 3, 4)]))
+    step(call("pause_key", key="task:plain"))
+    assert step(claim(1)) == set()
+    step(call("dispatch", name=5, concurrency=CONCURRENCY, supersedes=True))
+    assert step(call("change", jobs=[2], limits="update")) == {"unchanged": {2}}
+    step(call("change", jobs=[2, 3, 4], queue="capped"))
+    step(call("resume_key", key="task:plain"))
+    assert step(claim(2, "capped", "default")) == {(2, 1), (3, 1), (5, 1)}
+
+
+def test_job_that_costs_more_than_an_override_starts_alone_and_counts_in_full(step):
+    specs = [{"name": name, "rate": [("c", 10, 930, 6)]} for name in (1, 2, 3)]
+    step(call("dispatch_many", specs=specs))
+    step(call("override", key="c", limit=3))
+    assert step(claim(1)) == {(1, 1)}
+    step(call("reset", key="c"))
+    assert step(claim(2)) == set()
+    step(call("set_cost", run=(1, 1), key="c", cost=4))
+    assert step(claim(3)) == {(2, 1)}
+
+
+def test_excess_cost_counts_from_its_report(step):
+    specs = [{"name": name, "rate": [("c", 10, 930, 6)]} for name in (1, 2)]
+    step(call("dispatch_many", specs=specs))
+    step(claim(1))
+    step(call("sleep", seconds=600))
+    step(call("set_cost", run=(1, 1), key="c", cost=12))
+    step(call("sleep", seconds=600))
+    assert step(claim(2)) == set()
+    step(call("sleep", seconds=180))
+    assert step(claim(3)) == {(2, 1)}
+
+
+def test_job_of_a_paused_task_holds_up_no_rate(step):
+    step(call("dispatch", name=1, rate=[("c", 10, 930, 6)]))
+    step(call("dispatch", name=2, rate=[("c", 10, 930, 10)]))
+    step(call("dispatch", name=3, task="fleeting", rate=[("c", 10, 930, 1)]))
+    assert step(claim(1)) == {(1, 1)}
+    step(call("pause_key", key="task:plain"))
+    assert step(claim(2)) == {(3, 1)}
+
+
+def test_override_of_a_task_counts_only_later_runs(step):
+    step(call("dispatch_many", specs=[{"name": name} for name in (1, 2, 3, 4)]))
+    step(CLAIM)
+    step(call("override", key="task:plain", limit=1))
+    assert step(claim(2)) == {(2, 1)}
+    step(call("override", key="task:plain", limit=2))
+    assert step(claim(3)) == {(3, 1)}
+    step(call("reset", key="task:plain"))
+    assert step(claim(4)) == {(4, 1)}

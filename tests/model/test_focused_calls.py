@@ -40,6 +40,11 @@ RECOVERY_WEIGHTS = {
     "dispatch": 10, "claim": 20, "claim_job": 6, "release": 20, "settle": 3, "change": 4,
     "sleep": 2, "retry": 6, "record_step": 1, "resume": 10,
 }  # fmt: skip
+LIVE_LIMIT_WEIGHTS = {
+    "dispatch": 8, "dispatch_many": 8, "claim": 24, "claim_job": 3, "settle": 10, "release": 2,
+    "pause_key": 6, "resume_key": 8, "override": 7, "reset": 4, "set_cost": 10, "change": 5,
+    "atomic": 1, "cancel": 1, "retry": 3, "sleep": 2, "give_turns": 6, "resume": 10,
+}  # fmt: skip
 
 
 @contextmanager
@@ -60,8 +65,14 @@ def shrinking_comparison():
         (["terminate", "dedup"], TERMINATION_WEIGHTS),
         (["queues", "concurrency"], RECOVERY_WEIGHTS),
         (["costs", "queues"], COST_WEIGHTS),
+        (["live limits", "concurrency", "queues"], LIVE_LIMIT_WEIGHTS),
+        (["live limits", "costs"], LIVE_LIMIT_WEIGHTS),
+        (["live limits", "supersedes", "tasks"], LIVE_LIMIT_WEIGHTS),
     ],
-    ids=["long_work", "shares", "termination", "recovery", "costs"],
+    ids=[
+        *("long_work", "shares", "termination", "recovery", "costs"),
+        *("live_keys", "live_rates", "live_tasks"),
+    ],
 )
 def test_feature_with_two_others(features, weights, seed):
     rng = random.Random(seed)

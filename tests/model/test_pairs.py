@@ -44,6 +44,8 @@ DEFAULT_SCENARIOS = [
     "signals-running-wait",
     "signals-suspended-suspend-atomic",
     "signals-woken-timeout",
+    "live_limits-key-resume-claim",
+    "live_limits-task-pause-claim",
     "shares-free-first-change",
     "transactions-running-cancel_rerun-success",
 ]
