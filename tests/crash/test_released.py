@@ -267,6 +267,35 @@ from django_leasequeue.testing import run_jobs
     assert log.read_text().splitlines()[3:] == ["d new", "once new"]
 
 
+@pytest.mark.server
+@pytest.mark.parametrize("unpacked", ["0.5.0"], indirect=True)
+class TestLiveLimits:
+    @pytest.fixture
+    def run_stage(self, run):
+        imports = "from tests.released import live_limits"
+        return lambda version, name: run(version, imports, f"live_limits.{name}(path)")
+
+    @pytest.mark.parametrize(
+        "stage",
+        ["hold_backlog", pytest.param("downgrade", marks=pytest.mark.slow)],
+    )
+    def test_old_worker_finishes_a_paused_backlog(self, run_stage, stage):
+        run_stage("new", stage)
+        run_stage("old", "finish_backlog")
+
+    def test_old_worker_beside_one_that_obeys_changes(
+        self, run_stage, start, announcement, monkeypatch
+    ):
+        run_stage("new", "hold_backlog")
+        monkeypatch.setenv("LEASEQUEUE_TEST_ANNOUNCEMENT", announcement.path)
+        script = "from tests.released import live_limits\nlive_limits.%s(path)"
+        workers = [
+            start("new", script=script % "work_and_change_limits"),
+            start("old", script=script % "finish_backlog"),
+        ]
+        wait_for_overlapping_workers(workers, announcement)
+
+
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 @pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True)

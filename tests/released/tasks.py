@@ -26,6 +26,14 @@ def follow(context, path):
     return note(path, "after:" + "+".join(context.results()))
 
 
+@task(takes_context=True)
+def note_and_refund(context, path, word):
+    """Log `word`, and give back a part of the rate "tokens" if this version can."""
+    if hasattr(context, "set_cost"):
+        context.set_cost("tokens", 1)
+    return note(path, word)
+
+
 @task
 def note_values(path, *args, **kwargs):
     """Log the repr() of the arguments, which may be any number of values of any type."""
