@@ -10,6 +10,9 @@ Exits with status 1 if a check failed.
 Many jobs also have rate limits. Each run records when it was claimed, and no time
 window may contain more starts than the limit. Claims that were killed before their task
 began are taken from the job's errors.
+
+Meanwhile, other jobs correct their costs, and their keys, rates and tasks are paused and
+overridden. None of them may start during a pause, or above the limit in force.
 """
 
 import contextlib
@@ -26,6 +29,7 @@ from pathlib import Path
 
 from benchmarks.harness import database, stress
 from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
+from benchmarks.live_limits import verdict as live_limits
 from django_leasequeue import clock
 
 # The limit of each concurrency key.
@@ -61,6 +65,8 @@ def main():
 
 
 def _run(options, db_settings, directory):
+    from benchmarks.live_limits.changer import LimitChanger
+
     rng = random.Random(options.seed)
     lock_dir = directory / "locks"
     lock_dir.mkdir()
@@ -70,9 +76,15 @@ def _run(options, db_settings, directory):
         )
         watcher = ConcurrencyMonitor()
         stack.callback(watcher.close)
+        # Wait until every worker has started before killing any.
+        for worker in workers:
+            worker.wait_until_started(stress.STOP_TIMEOUT_SECONDS)
+        changer = LimitChanger(directory, options.seed)
         kills = _dispatch_and_kill(options.seconds, workers, rng, lock_dir)
+        problems = changer.stop()
         seconds = stress.wait_until_drained()
-        problems = stress.stop_workers(workers)
+        problems += stress.stop_workers(workers)
+        problems += live_limits.find_problems(changer.history, directory)
         watcher.close()
         problems += watcher.problems + _find_problems(lock_dir)
         starts = _read_starts(lock_dir)
@@ -90,7 +102,7 @@ def _run(options, db_settings, directory):
         "peak concurrency "
         f"{dict(watcher.peak_running)}; all finished {seconds:.1f} s after the last kill. "
         f"{len(starts)} starts of {_count_rate_limited_claims()} rate-limited claims, "
-        f"peak starts per period {peak_starts}. "
+        f"peak starts per period {peak_starts}. {changer.history}. "
         f"Seed {options.seed}. Problems: {len(problems)}."
     )
     for text in problems[:20]:
@@ -101,9 +113,6 @@ def _run(options, db_settings, directory):
 def _dispatch_and_kill(seconds, workers, rng, lock_dir):
     """Dispatch jobs and kill processes for `seconds`, and return the kill counts by target."""
     kills = Counter()
-    # Wait until every worker has started before killing any.
-    for worker in workers:
-        worker.wait_until_started(stress.STOP_TIMEOUT_SECONDS)
     deadline, next_kill_at = clock.now() + seconds, 0.0
     while clock.now() < deadline:
         _dispatch(rng, lock_dir)
@@ -174,7 +183,9 @@ class ConcurrencyMonitor:
         try:
             while not self._stop.wait(0.005):
                 running = Job.objects.running().filter(
-                    processing_until__gt=DatabaseNow(), concurrency_key__isnull=False
+                    task="hold",
+                    processing_until__gt=DatabaseNow(),
+                    concurrency_key__isnull=False,
                 )
                 counts = Counter(
                     key
@@ -203,7 +214,7 @@ def _count_jobs():
 def _count_rate_limited_claims():
     from django_leasequeue.models import Job
 
-    return sum(job.claims for job in Job.objects.all() if job.args[2])
+    return sum(job.claims for job in Job.objects.of_task("hold") if job.args[2])
 
 
 def _read_starts(lock_dir):
@@ -212,7 +223,7 @@ def _read_starts(lock_dir):
 
     lines = (lock_dir / "starts").read_text().splitlines()
     starts = [(job, at, rates) for job, _, at, rates in map(json.loads, lines)]
-    for job in Job.objects.all():
+    for job in Job.objects.of_task("hold"):
         deaths = [error for error in job.errors if "death" in error]
         starts += [(job.pk, error["started_at"], job.args[2]) for error in deaths]
     return {
@@ -239,7 +250,7 @@ def _find_problems(lock_dir):
         f"Job {job.pk} ended as {job.status}: {job.errors[-1:]}."
         for job in Job.objects.exclude(status=Status.SUCCEEDED)
     ]
-    for key in LIMITS:
+    for key in [*LIMITS, *live_limits.LIMITS]:
         if held := slots.get_job_ids_holding_slots(Job.objects.all(), key):
             problems.append(f"A slot of {key!r} is held by {held}.")
     return problems + [

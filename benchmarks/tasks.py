@@ -111,6 +111,38 @@ def _acquire_file_lock(
         overlaps.write(f"{key} by process {os.getpid()}\n")
 
 
+@task(name="changed_a", takes_context=True)
+def changed_a(
+    context, directory: str, costs: dict[str, int], real_cost: int, seconds: float
+) -> None:
+    """Correct the cost of the rate "tokens", and record the run for benchmarks.live_limits."""
+    start = context._job.claimed_at.timestamp()
+    costs = (
+        costs | {"tokens": min(real_cost, costs["tokens"])}
+        if "tokens" in costs
+        else costs
+    )
+
+    def record(end: float) -> None:
+        run = [context.fence[0], os.getpid(), start, end, costs]
+        with open(f"{directory}/changed-runs", "ab", buffering=0) as file:
+            file.write(json.dumps(run).encode() + b"\n")
+
+    record(start)
+    context.set_cost("tokens", real_cost)
+    _sleep_with_checks(context, seconds)
+    # Read the time first, because the process may be frozen after the check.
+    end = datetime.now(UTC).timestamp()
+    if context._job.has_valid_lease:
+        record(end)
+
+
+@task(name="changed_b", takes_context=True)
+def changed_b(context, *args) -> None:
+    """Do the same under another name, so that one task runs while the other is paused."""
+    changed_a(context, *args)
+
+
 @task(name="chaos", takes_context=True)
 def chaos(context, number: int, seconds: float) -> int:
     """Write a ChaosEffect row, then sleep for `seconds` unless the lease is lost."""

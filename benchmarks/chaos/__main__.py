@@ -7,7 +7,8 @@ connections are closed or their traffic is dropped, the database server is kille
 restarted, or rows are locked for longer than the lease. With --preload, the workers fork
 their children, and fork servers are killed too. Meanwhile, runaway jobs that ignore
 cancellation are dispatched and terminated, and a poison job kills its process. One of the
-two queues has an ISOLATE_AFTER of 2.
+two queues has an ISOLATE_AFTER of 2. Keys, rates and tasks are paused and overridden, and
+jobs correct their costs.
 
 Then the faults stop, and once all jobs have finished every row is checked: no job is
 lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
@@ -15,6 +16,7 @@ often than its recorded recoveries explain. Each runaway job must be cancelled, 
 supervisor must have ended at least one. Unless it has lost its lease, no run of these
 jobs may outlast its job or overlap another with the same concurrency key. The poison job
 must fail, and exactly the jobs that have reached their queue's ISOLATE_AFTER are suspects.
+No job may start during a pause, or above the limit in force.
 
 Prints a row of figures, and exits with status 1 if a check failed. --seed repeats the
 random choices, but the timing differs from run to run.
@@ -49,6 +51,8 @@ def _run(options, db_settings, server, directory):
     from benchmarks.chaos import verdict
     from benchmarks.chaos.faults import FaultInjector
     from benchmarks.chaos.terminator import Terminator
+    from benchmarks.live_limits import verdict as live_limits
+    from benchmarks.live_limits.changer import LimitChanger
     from benchmarks.tasks import poison
 
     poison.using(delay=options.seconds / 3).dispatch()
@@ -64,6 +68,7 @@ def _run(options, db_settings, server, directory):
             for seed in (options.seed, options.seed + 1)
         ]
         terminator = Terminator(directory, options.seed)
+        changer = LimitChanger(directory, options.seed, other_keys=["task:chaos"])
         killer = FaultInjector(workers, server, options.seed)
         problems = []
         try:
@@ -72,14 +77,16 @@ def _run(options, db_settings, server, directory):
             problems.append(str(error))
         killer.close()
         terminator.stop()
+        problems += changer.stop()
         unknown = sum(map(int, stress.stop_dispatchers(dispatchers)))
         seconds = 0 if problems else stress.wait_until_drained()
         problems = problems or terminator.join()
         problems += stress.stop_workers(workers)
-        added = stress.read_added_ids(directory) + terminator.added
+        added = stress.read_added_ids(directory) + terminator.added + changer.added
         problems += verdict.find_problems(added)
         problems += verdict.find_isolation_problems()
         problems += verdict.find_runaway_problems(directory)
+        problems += live_limits.find_problems(changer.history, directory)
         if problems:
             stress.print_logs(workers)
     runaways = {
@@ -89,7 +96,7 @@ def _run(options, db_settings, server, directory):
     _print_results(
         options,
         killer,
-        verdict.collect_counts() | runaways,
+        verdict.collect_counts() | runaways | {"changes": changer.history},
         unknown,
         seconds,
         problems,
@@ -115,6 +122,7 @@ def _print_results(options, killer, figures, unknown, seconds, problems):
     print(
         f"Recovered jobs: {figures['isolated']} isolated, {figures['not_isolated']} not."
     )
+    print(f"Live limits: {figures['changes']}.")
     if options.preload:
         print(
             f"Children killed or frozen: {stress.format_counts(killer.child_counts)}."
