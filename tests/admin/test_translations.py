@@ -9,7 +9,7 @@ from django.utils.html import strip_tags
 
 from django_leasequeue.admin.dispatch import dispatch_page
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Job, Queue, Schedule, Tally
+from django_leasequeue.models import Job, LimitKey, Queue, Schedule, Tally
 from django_leasequeue.tasks.manual import ManualTask
 from tests.admin.pages import create_long_steps, create_step, page
 from tests.admin.pseudo_language import untranslated_strings, use_pseudo_language
@@ -21,7 +21,7 @@ from tests.support.scheduling import create_schedule
 # Matches text that needs no translation: the fixture data (which starts with "data"),
 # time zones, and technical values such as "Id", raw column values and JSON literals.
 UNTRANSLATABLE_PATTERN = re.compile(
-    r"\bdata\w*|\btests(\.\w+)+|\badmin\b|^add$|\b(UTC|NST|NDT|Id|null|true|false)\b"
+    r"\bdata\w*|\b(task:)?tests(\.\w+)+|\badmin\b|^add$|\b(UTC|NST|NDT|Id|null|true|false)\b"
     r'|"(done|total|key)":'
     r"|America/St_Johns|\bfinished\b|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 )
@@ -116,6 +116,9 @@ def sample_rows(admin_user):
     for name in ("data", "data2"):
         Queue.objects.pause(name, by="data", reason="data")
     Queue.objects.resume("data2", by="data")
+    LimitKey.objects.pause("data_key", until=600, by="data", reason="data")
+    LimitKey.objects.override("data_key", 5, per=60, by="data", reason="data")
+    LimitKey.objects.override("data", 3, per=0)
     Tally.objects.create(
         minute=DatabaseNow(-300), succeeded=3, failed=2, cancelled=1, dispatched=7
     )

@@ -2,7 +2,7 @@
 
 import itertools
 
-from django_leasequeue.models import Job, Queue, Schedule
+from django_leasequeue.models import Job, LimitKey, Queue, Schedule
 from tests.admin.pages import create_long_steps, create_step
 from tests.support.factories import JobFactory, make_worker
 from tests.support.run_counts import report_runs
@@ -63,6 +63,8 @@ def create_rows(text=MARKUP):
     for name in (text, "mail"):
         Queue.objects.pause(name, by=text, reason=text)
     Queue.objects.resume("mail", by=text)
+    LimitKey.objects.pause(text, by=text, reason=text)
+    LimitKey.objects.override(text, 3, per=0, by=text, reason=text)
     broken = create_schedule(name=text)
     Schedule.objects.filter(pk=broken.pk).update(
         problem=text, skipped_why=text, paused_by=text, last_job=job.pk

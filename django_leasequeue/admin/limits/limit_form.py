@@ -82,5 +82,7 @@ class LimitForm(forms.Form):
         super().__init__(data, initial=initial)
         self.fields = {name: self.fields[name] for name in ("key", *action.fields)}
         for name in self.fields.keys() & initial.keys():
+            # The posted value is ignored, since a page alters line breaks and bidi controls.
+            self.fields[name].disabled = True
             self.fields[name].widget = forms.HiddenInput()
             self.fields[name].help_text = ""

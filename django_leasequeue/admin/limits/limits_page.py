@@ -130,7 +130,7 @@ class LimitsPageAdmin(ReadOnlyAdmin):
             "usage": usage,
             "name": display.truncate_name(usage.task or usage.key),
             "task_url": usage.task and self._url("job_task", name=usage.task),
-            "period": usage.per and _format_period(usage.per),
+            "period": usage.per and format_seconds(usage.per),
             "limit": display.format_count(usage.limit or 0) if override else own,
             "own_limits": override and own,
             "used": display.format_count(usage.usage),
@@ -160,10 +160,3 @@ class LimitsPageAdmin(ReadOnlyAdmin):
             # Without a known limit, the link couldn't say which one to override.
             if name != "override" or usage.kind
         ]
-
-
-def _format_period(seconds: float) -> str:
-    """Format a rate's period without rounding it to minutes."""
-    if seconds % 60 or (seconds > 48 * 3600 and seconds % 3600):
-        return _("%(number)s s") % {"number": format_seconds(seconds)}
-    return format_duration(seconds)

@@ -53,7 +53,7 @@ def test_list_shows_figures_and_escapes(client, user, backlog):
     assert all(escape(text) in html for text in ("<b>key", "<b>ann", "<b>why"))
     assert f"{LIMITS}pause/" not in html
     assert "rate per" not in page(client, f"{LIMITS}?q=key")
-    assert "rate per 2 hours" not in page(client, f"{LIMITS}?changed=1")
+    assert "rate per 7200 s" not in page(client, f"{LIMITS}?changed=1")
     assert "No limit matches" in page(client, f"{LIMITS}?q=%00")
 
 
@@ -72,8 +72,9 @@ def test_links_change_the_limit_of_their_row_and_are_logged(client, operator, ba
     url = get_links(client)["Override"]
     html = page(client, url)
     assert "ends mutual exclusion" in html
+    assert f'<a href="{JOBS}?"' in html  # The sidebar highlights only "Limits".
     assert "rate per 8.571 s" in html
-    assert "rate per 2 hours" not in html
+    assert "rate per 7200 s" not in html
     confirm(client, url, limit=9, reason="New plan")
     row = LimitKey.objects.get()
     assert (row.per, row.limit, row.overridden_by) == (60 / 7, 9, "ann")
@@ -100,6 +101,11 @@ def test_links_change_the_limit_of_their_row_and_are_logged(client, operator, ba
 def test_key_without_jobs_is_paused_with_a_warning(client, operator):
     assert "Check the spelling" in confirm(client, f"{LIMITS}pause/", key="apo").text
     assert LimitKey.objects.paused().get().key == "apo"
+
+
+def test_key_of_a_link_is_taken_exactly(client, operator):
+    confirm(client, f"{LIMITS}pause/?key=+a%E2%80%AEb%26")
+    assert LimitKey.objects.paused().get().key == " a\u202eb&"
 
 
 @pytest.mark.parametrize(
@@ -132,11 +138,15 @@ def test_pages_of_tasks_and_errors_offer_and_show_a_pause(client, user):
     link = f"{LIMITS}pause/?key=task%3A{add.name}"
     for url in urls:
         assert f'{link}">Pause this task' in page(client, url)
-        assert ">paused</a>" not in page(client, url)
+        assert ">paused</span></a>" not in page(client, url)
     assert "Check the spelling" not in confirm(client, link).text
     LimitKey.objects.override(add, 2)
     for url in urls:
         assert f'resume/?key=task%3A{add.name}">Resume this task' in page(client, url)
     for url in [*urls, f"{JOBS}tasks/"]:
         html = page(client, url)
-        assert html.count(">paused</a>") == html.count(">at most 2 at once</a>") == 1
+        assert (
+            html.count(">paused</span></a>")
+            == html.count(">at most 2 at once</span>")
+            == 1
+        )

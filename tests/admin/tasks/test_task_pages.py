@@ -160,7 +160,7 @@ def test_charts_follow_a_change_of_the_clocks():
 
 def test_only_the_backlog_reads_the_job_table(history, admin_client, monkeypatch):
     monkeypatch.setattr(task_pages, "_get_backlog_context", lambda jobs, urls: {})
-    for url, count in ((TASKS, 2), (f"{TASK}?name=slower", 4)):
+    for url, count in ((TASKS, 3), (f"{TASK}?name=slower", 5)):
         queries = [
             sql for sql in page_queries(admin_client, url) if "leasequeue" in sql
         ]

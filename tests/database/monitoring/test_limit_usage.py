@@ -1,5 +1,7 @@
 """Tests for the list of limits that the admin, `jobs limits` and the metrics show."""
 
+import pytest
+
 from django_leasequeue import Concurrency, Rate
 from django_leasequeue.concurrency.limit_keys import get_task_key
 from django_leasequeue.db import DatabaseNow
@@ -160,6 +162,8 @@ def test_statements_do_not_grow_with_the_keys():
     assert counts[0] == counts[1]
 
 
+# On MySQL, ANALYZE commits.
+@pytest.mark.django_db(transaction=True)
 def test_reads_are_bounded_and_use_indexes(monkeypatch):
     monkeypatch.setattr(limit_usage, "MAX_ROWS_TO_READ", 10)
     monkeypatch.setattr(limit_usage, "_MAX_RECENT_JOBS", 10)
