@@ -7,11 +7,14 @@ import threading
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+USED_TOKENS = 42
+
 
 class Reply:
     """A stream, to which the test can add text until it calls `end()`."""
 
-    def __init__(self, *texts):
+    def __init__(self, *texts, ending="stop"):
+        self.ending = ending
         self.parts = queue.SimpleQueue()
         # The socket of the request that gets this reply.
         self.connection = None
@@ -34,7 +37,8 @@ class ModelServer(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/v1"
-        #: For each coming request, a Reply or an error as (status, code).
+        #: For each coming request, a Reply or an error as (status, code) or
+        #: (status, code, Retry-After).
         self.replies = []
         #: The body of each request, and the client's port.
         self.requests, self.ports = [], []
@@ -70,9 +74,10 @@ class _Handler(BaseHTTPRequestHandler):
         if isinstance(reply, Reply):
             self._stream(reply)
         else:
-            status, code = reply
-            self._start(status, "application/json")
-            self._write(json.dumps({"error": {"code": code}}))
+            status, code, *retry_after = reply
+            self._start(status, "application/json", *retry_after)
+            kind = "insufficient_quota" if code == "credit_balance_exhausted" else None
+            self._write(json.dumps({"error": {"code": code, "type": kind}}))
         self._write("")
 
     def _stream(self, reply):
@@ -82,19 +87,22 @@ class _Handler(BaseHTTPRequestHandler):
         self._send_chunk({"delta": {"role": "assistant"}})
         for text in iter(reply.parts.get, None):
             self._send_chunk({"delta": {"content": text}})
-        self._send_chunk({"delta": {}, "finish_reason": "stop"})
+        self._send_chunk({"delta": {}, "finish_reason": reply.ending})
         # A chunk that only reports the usage has no choices.
-        self._send_chunk()
+        if self.server.requests[-1].get("stream_options", {}).get("include_usage"):
+            self._send_chunk(usage={"total_tokens": USED_TOKENS})
         self._write("data: [DONE]\n\n")
 
-    def _start(self, status, content_type):
+    def _start(self, status, content_type, retry_after=None):
         self.send_response(status)
+        if retry_after is not None:
+            self.send_header("Retry-After", retry_after)
         self.send_header("Content-Type", content_type)
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
 
-    def _send_chunk(self, *choices):
-        chunk = {"object": "chat.completion.chunk", "choices": choices}
+    def _send_chunk(self, *choices, **fields):
+        chunk = {"object": "chat.completion.chunk", "choices": choices, **fields}
         self._write(f"data: {json.dumps(chunk)}\n\n")
 
     def _write(self, text):

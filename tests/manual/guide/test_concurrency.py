@@ -30,14 +30,6 @@ def test_all_jobs_run_in_the_end(page):
     page.shop.payments.refund.assert_called_once_with("ch_1")
 
 
-def test_command_applies_the_limit_to_waiting_jobs(page):
-    run_jobs()
-    for _ in range(4):
-        page.shop.tasks.refund_charge.using(concurrency="payments").dispatch("ch_1")
-    page.run("What to watch for")
-    assert len(claim()) == 3
-
-
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     "option, build_value, at_once, later",

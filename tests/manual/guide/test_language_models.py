@@ -1,17 +1,20 @@
 """Run the examples in docs/guide/language_models.md, with the real client and a local server."""
 
+import time
 from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import User
 from django.urls import clear_url_caches
+from django.utils.http import http_date
 
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, LimitKey, WaitingLine
 from django_leasequeue.testing import moving_clock, run_jobs
-from tests.manual.model_server import Reply, serve_model
+from tests.manual.model_server import USED_TOKENS, Reply, serve_model
 from tests.manual.shop import append_to_module
 from tests.support.helpers import eventually
+from tests.support.job_rows import claim
 
 pytest.importorskip("openai", reason="Requires the `language-models` extra")
 
@@ -104,9 +107,9 @@ def test_retry_after_a_failed_mail_does_not_pay_again(tasks, server, mailoutbox)
 
 def test_budget_holds_back_the_job_whose_tokens_do_not_fit(tasks, server):
     server.replies = [Reply("Yes.").end() for _ in range(4)]
-    # Each of these questions is estimated at 61,000 tokens.
+    # Each of these questions is estimated at 51,000 tokens.
     for _ in range(4):
-        tasks.answer.dispatch("tea" * 60_000, EMAIL)
+        tasks.answer.dispatch("tea" * 50_000, EMAIL)
     with moving_clock():
         assert len(run_in_one_loop(tasks, through=30)) == 3
         assert len(run_in_one_loop(tasks, through=60)) == 1
@@ -136,6 +139,7 @@ def test_each_request_is_a_start(tasks, server, error):
     [
         ((429, "rate_limit_exceeded"), 5),
         ((429, "insufficient_quota"), 1),
+        ((429, "credit_balance_exhausted"), 1),
         ((400, "context_length_exceeded"), 1),
     ],
 )
@@ -146,6 +150,81 @@ def test_lasting_error_fails_the_job(tasks, server, error, requests):
     job.refresh_from_db()
     assert (job.status, len(server.requests)) == ("failed", requests)
     assert f"Error code: {error[0]}" in job.errors[-1]["traceback"]
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [("90", 90), (200, 200), (-200, 1), ("86400", 300), (None, 10), ("soon", 10)],
+)
+def test_429_pauses_the_key(tasks, server, header, seconds):
+    """A number stands for the date that many seconds from now."""
+    if isinstance(header, int):
+        header = http_date(time.time() + header)
+    server.replies = [(429, "rate_limit_exceeded", header)]
+    tasks.answer.dispatch(QUESTION, EMAIL)
+    run_in_one_loop(tasks)
+    row = LimitKey.objects.get(key="llm:tokens")
+    # A date is near, so a slow test run shortens its pause.
+    tolerance = 30 if seconds == 200 else 0.9
+    pause = (row.paused_until - row.paused_at).total_seconds()
+    assert pause == pytest.approx(seconds, abs=tolerance)
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_429_holds_back_the_other_jobs_of_its_database(tasks, server):
+    server.replies = [(429, None, "120"), *(Reply("Yes.").end() for _ in "ab")]
+    spec = tasks.answer.spec(QUESTION, EMAIL)
+    Job.objects.using("other").dispatch_many([spec, spec])
+    with moving_clock(using="other"):
+        assert len(run_in_one_loop(tasks, using="other", through=90)) == 1
+        assert len(run_in_one_loop(tasks, using="other", through=40)) == 2
+    assert not LimitKey.objects.exists()
+
+
+def test_job_outlasts_an_overload_of_two_minutes(tasks, server):
+    server.replies = [(503, None)] * 5
+    job, _ = tasks.answer.dispatch(QUESTION, EMAIL)
+    run_in_one_loop(tasks, through=120)
+    job.refresh_from_db()
+    assert job.status == "pending"
+
+
+@pytest.mark.parametrize(
+    ("ending", "mailed"), [("stop", ["Tea"]), ("length", []), (None, ["Yes."])]
+)
+def test_only_a_whole_answer_is_mailed(tasks, server, mailoutbox, ending, mailed):
+    server.replies = [Reply("Te\0", "a", ending=ending).end(), Reply("Yes.").end()]
+    tasks.answer.dispatch(QUESTION, EMAIL)
+    run_in_one_loop(tasks, through=600)
+    assert [mail.body for mail in mailoutbox] == mailed
+
+
+@uses_worker
+@pytest.mark.linux
+def test_unused_tokens_are_refunded(tasks, server, start_worker):
+    append_to_module("tasks", NO_MAIL)
+    server.replies = [Reply("Yes.").end()]
+    tasks.answer.dispatch(QUESTION, EMAIL)
+    assert start_worker("--drain", "--in-process").wait() == 0
+    [(_, cost)] = WaitingLine.objects.get(key="llm:tokens").starts
+    assert cost == USED_TOKENS
+
+
+def test_bulk_jobs_leave_room_for_urgent_ones(page, tasks):
+    page.run("Leave room for urgent jobs")
+    question = "tea" * 29_000  # This is estimated at 30,000 tokens.
+
+    def count_starts():
+        return sum(len(claim()) for _ in range(3))
+
+    for _ in range(10):
+        page.shell["answer_later"](question, EMAIL)
+    assert count_starts() == 4
+    for _ in range(3):
+        tasks.answer.dispatch(question, EMAIL)
+    assert count_starts() == Job.objects.running().filter(priority=0).count() == 2
+    LimitKey.objects.override("llm:tokens", 300_000)
+    assert count_starts() == 4
 
 
 def test_client_repeats_requests_by_default(tasks, server):

@@ -3,12 +3,11 @@
 from collections import Counter
 
 import pytest
-from django.db import connection
-from django.test.utils import CaptureQueriesContext
 
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.testing import run_jobs
 from tests.manual.http_responses import answer_with
+from tests.support.job_rows import claim
 
 
 @pytest.fixture
@@ -29,30 +28,44 @@ def test_rate_holds_jobs_back_and_429_uses_no_attempt(page):
     assert send.call_args.args[0].body == b'{"price": "3.90"}'
 
 
+def test_spent_budget_is_seen_raised_and_reset(page):
+    page.run("Stay within an API's limit")
+    show, override, reset, change = page.blocks("When the budget is spent")
+    publish_price = page.shop.tasks.publish_price
+    Job.objects.dispatch_many(map(publish_price.spec, range(250)))
+
+    def count_starts():
+        return sum(len(claim()) for _ in range(4))
+
+    assert count_starts() == 100
+    show.run()
+    override.run()
+    assert count_starts() == 100
+    reset.run()
+    assert not LimitKey.objects.overridden().exists()
+    page.text = page.text.replace('"marketplace", 100', '"marketplace", 210')
+    page.run("Stay within an API's limit")
+    assert count_starts() == 0
+    change.run()
+    assert count_starts() == 10
+
+
 def test_new_plan_reaches_the_waiting_jobs_of_one_seller(page):
     page.run("A rate for each plan")
-    upgrade, command = page.blocks("When a plan or limit changes")
-    create_label, sellers = (
-        page.shop.tasks.create_label,
-        page.shop.models.Seller.objects,
-    )
+    tasks = page.shop.tasks
     Job.objects.dispatch_many(
-        create_label.spec(seller, order) for seller in (1, 2) for order in range(70)
+        tasks.create_label.spec(seller, order)
+        for seller in (1, 2)
+        for order in range(70)
     )
 
     def count_labels():
         run_jobs()
-        done = Job.objects.of_task(create_label).filter(status="succeeded")
-        return Counter(job.args[0] for job in done)
+        return Counter(job.args[0] for job in Job.objects.filter(status="succeeded"))
 
     assert count_labels() == {1: 3, 2: 3}
-    upgrade.run()
+    tasks.apply_plan(page.shop.models.Seller(pk=1, plan="pro"))
     assert count_labels() == {1: 60, 2: 3}
-    sellers.filter(pk=1).update(plan="enterprise")
-    sellers.filter(pk=2).delete()
-    page.shop.tasks.LABELS_PER_MINUTE["free"] = 5
-    command.run()
-    assert count_labels() == {1: 70, 2: 5}
 
 
 def test_snooze_postpones_one_job_and_has_no_event(page):
@@ -63,11 +76,3 @@ def test_snooze_postpones_one_job_and_has_no_event(page):
         assert [run.word for run in run_jobs()] == ["snoozed", "succeeded"]
     job.refresh_from_db()
     assert {event.kind for event in job.timeline()} <= {"dispatched", "claimed", "due"}
-
-
-def test_plan_is_read_for_each_job(page):
-    page.run("A rate for each plan")
-    create_label = page.shop.tasks.create_label
-    with CaptureQueriesContext(connection) as queries:
-        Job.objects.dispatch_many([create_label.spec(1, pk) for pk in range(3)])
-    assert sum("shop_seller" in query["sql"] for query in queries) == 3

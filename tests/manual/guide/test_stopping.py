@@ -137,9 +137,9 @@ def test_wrong_mailing(page):
     pause.run()
     Job.objects.dispatch_many([tasks.send_newsletter.spec(pk) for pk in (8, 9)])
     tasks.send_receipt.dispatch()
-    assert not run_jobs()
+    assert [run.task for run in run_jobs()] == [tasks.send_receipt.name]
     cancel_and_resume.run()
-    assert len(run_jobs()) == 1
+    assert not run_jobs()
     list_unsent.run()
     retry_unsent = page.text.partition("never started, call\n`")[2].partition("`")[0]
     exec(retry_unsent, page.shell)
