@@ -29,7 +29,8 @@ def test_only_the_jobs_of_the_fixed_error_run_again(manual, mailoutbox, verb):
     first = claim() + claim()
     assert len(first) == 2
     reset.run()
-    assert len(rest := claim() + claim()) == 23
+    rest = claim() + claim()
+    assert len(rest) == 23
     for job in first + rest:
         Job.objects.release(job.token, [job.id])
     run_jobs()
