@@ -364,6 +364,7 @@ def _explain_key_pause(diagnostics: JobDiagnostics, row: LimitKey) -> Cause:
     params = data | {
         "at": format_local_time(row.paused_at),
         "options": shlex.join(options),
+        "why": row.reason,
     }
     sentence = _("Its key “%(key)s” has been paused since %(at)s.")
     if is_task:
@@ -375,7 +376,7 @@ def _explain_key_pause(diagnostics: JobDiagnostics, row: LimitKey) -> Cause:
         sentence += " " + _("The pause ends at %(until)s.")
     sentence += " " + _("To resume it, run “manage.py jobs limits %(options)s”.")
     if row.reason:
-        sentence += " " + _("Reason: %(reason)s")
+        sentence += " " + _("Reason: %(why)s")
     return Cause(CauseKind.KEY_PAUSED, Sentence(sentence, params), data)
 
 

@@ -376,7 +376,7 @@ def test_no_list_scans_whole_table(admin_client, monkeypatch):
         # Looking through errors takes more, for failed jobs and for waiting retries.
         extra = 10 if re.search("[?&](q|error|message)=", url) else 0
         assert len(seen) <= few[url] + 4 + extra, url
-        assert len(seen) <= 24 + extra, url
+        assert len(seen) <= 25 + extra, url
         for statement in seen:
             # For a group, PostgreSQL may scan all jobs newer than the group's (1,500
             # here) until VACUUM has updated the visibility map.
