@@ -45,6 +45,7 @@ MODULES = {
     "django_leasequeue.managers": ["Dispatch", "JobQuerySet"],
     "django_leasequeue.middleware": None,
     "django_leasequeue.models": None,
+    "django_leasequeue.models.limit_key": ["LimitKeyQuerySet"],
     "django_leasequeue.models.queue": ["QueueQuerySet"],
     "django_leasequeue.models.schedule": ["ScheduleQuerySet"],
     "django_leasequeue.models.worker": ["WorkerQuerySet"],

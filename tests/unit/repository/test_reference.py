@@ -53,9 +53,9 @@ WORKER_ONLY_ATTRIBUTES = {
     "connection",
     "cancel",
     "limit",
+    "on_cost",
     "on_progress",
     "step_store",
-    "database",
 }
 # The context's members have their own test, and Django calls those of the other classes.
 CLASSES_WITHOUT_LISTED_MEMBERS = {
