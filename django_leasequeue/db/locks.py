@@ -212,20 +212,29 @@ def bulk_update_by_id(rows: QuerySet[Model], changes: dict[int, dict[str, Any]])
     `changes` maps each id to its new field values. Django's bulk_update() takes much
     longer to build such a statement than the database takes to run it.
     """
-    connection = connections[rows.db]
-    quote = connection.ops.quote_name
-    key = quote(get_column(rows.model, "pk"))
-    cases = {}
-    for name in sorted(set[str]().union(*changes.values())):
-        field = get_field(rows.model, name)
-        values = {pk: row[name] for pk, row in changes.items() if name in row}
-        whens = " ".join(f"WHEN {pk:d} THEN %s" for pk in values)
-        cases[name] = RawSQL(
-            f"CASE {key} {whens} ELSE {quote(get_column(rows.model, name))} END",
-            [field.get_db_prep_save(value, connection) for value in values.values()],
+    cases = {
+        name: build_case_by_id(
+            rows, name, {pk: row[name] for pk, row in changes.items() if name in row}
         )
+        for name in sorted(set[str]().union(*changes.values()))
+    }
     ids = [pk for pk, row in changes.items() if row]
     return filter_by_ids(rows, ids).update(**cases) if ids else 0
+
+
+def build_case_by_id(
+    rows: QuerySet[Model], name: str, values: dict[int, Any]
+) -> RawSQL:
+    """Return an expression for update() that gives a field each id's value."""
+    connection, field = connections[rows.db], get_field(rows.model, name)
+    key, column = (
+        connection.ops.quote_name(get_column(rows.model, each)) for each in ("pk", name)
+    )
+    whens = " ".join(f"WHEN {pk:d} THEN %s" for pk in values)
+    return RawSQL(
+        f"CASE {key} {whens} ELSE {column} END",
+        [field.get_db_prep_save(value, connection) for value in values.values()],
+    )
 
 
 def exclude_ids(rows: QuerySet[M], ids: Iterable[int]) -> QuerySet[M]:

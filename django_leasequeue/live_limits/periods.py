@@ -22,6 +22,7 @@ from django_leasequeue.concurrency import (
     limits_to_column_values,
     slots,
 )
+from django_leasequeue.concurrency.limit_keys import limit_keys_queryset
 from django_leasequeue.conf import conf, get_raw_queue_settings
 from django_leasequeue.tasks import registry
 from django_leasequeue.utils.caller_warnings import warn_at_caller
@@ -43,6 +44,9 @@ def choose_period(rows: QuerySet[Job], key: str, per: Duration | None) -> float 
     known = find_known_periods(rows, key)
     if per is not None:
         return match_period(key, per, known)
+    if not known:
+        overrides = limit_keys_queryset(rows).filter(key=key, limit__isnull=False)
+        known = set(overrides.values_list("per", flat=True))
     if len(known) > 1:
         raise ValueError(
             f"The key {key!r} has several limits. Name one: {_describe(known)}."

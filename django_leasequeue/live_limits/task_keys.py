@@ -12,7 +12,6 @@ in bulk from the waiting jobs, and from any other job by the claim that meets it
 from __future__ import annotations
 
 import json
-from collections import defaultdict
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -45,8 +44,6 @@ if TYPE_CHECKING:
 # Maximum number of waiting jobs from which one transaction detaches a key. Jobs that wait
 # in a line have other limits too, so that each needs its own values in the statement.
 _MAX_DETACHED_JOBS, _MAX_DETACHED_JOBS_IN_LINE = 5000, 500
-# Jobs with equal limits share an UPDATE. Beyond this many, one with a CASE is faster.
-_MAX_UPDATES = 10
 _ATTACHED_KEY_LIMIT_TEXT = str(ATTACHED_KEY_LIMIT)
 _LIMIT_COLUMNS = tuple(limits_to_column_values([]))
 
@@ -138,19 +135,19 @@ def _save_and_unblock(
     rows: QuerySet[Job], changes: dict[int, dict[str, Any]], **shared: Any
 ) -> None:
     """Store each locked job's limit columns, and the `shared` values for all of them."""
-    ids_by_values: defaultdict[str, list[int]] = defaultdict(list)
-    for pk, columns in changes.items():
+    if not changes:
+        return
+    for columns in changes.values():
         has_limits = columns["limits"] is not None
-        blocked = Blocked.NOT_BLOCKED_WITH_LIMITS if has_limits else Blocked.NO
-        changes[pk] = {**columns, "blocked": blocked}
-        ids_by_values[repr(columns)].append(pk)
-    if len(ids_by_values) > _MAX_UPDATES:
-        db.bulk_update_by_id(rows, changes)
-        if shared:
-            db.filter_by_ids(rows, changes).update(**shared)
-    else:
-        for ids in ids_by_values.values():
-            db.filter_by_ids(rows, ids).update(**changes[ids[0]], **shared)
+        columns["blocked"] = (
+            Blocked.NOT_BLOCKED_WITH_LIMITS if has_limits else Blocked.NO
+        )
+    for name in (*_LIMIT_COLUMNS, "blocked"):
+        values = {pk: columns[name] for pk, columns in changes.items()}
+        first, *others = values.values()
+        is_shared = all(value == first for value in others)
+        shared[name] = first if is_shared else db.build_case_by_id(rows, name, values)
+    db.filter_by_ids(rows, changes, status=Status.PENDING).update(**shared)
 
 
 def detach_from_waiting_jobs(rows: QuerySet[Job], key: str) -> bool:

@@ -517,19 +517,14 @@ def test_claim_without_keys_takes_two_statements():
 )
 def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
     """This simulates a keyed job that arrives just after the query that found none."""
-    get_lanes = db.get_pending_lanes
-    monkeypatch.setattr(
-        db,
-        "poll_lanes",
-        lambda rows, queues, memory: (
-            [
-                lane._replace(may_have_concurrency_keys=False)
-                for lane in get_lanes(rows, queues)
-            ],
-            None,
-            None,
-        ),
-    )
+    poll_lanes = db.poll_lanes
+
+    def poll_without_keys(*args):
+        poll = poll_lanes(*args)
+        lanes = [lane._replace(may_have_concurrency_keys=False) for lane in poll.lanes]
+        return poll._replace(lanes=lanes)
+
+    monkeypatch.setattr(db, "poll_lanes", poll_without_keys)
     late, plain = create_keyed_job(), JobFactory()
     assert ids(claim()) == [plain.pk]
     assert row(late)["status"] == Status.PENDING

@@ -196,14 +196,20 @@ def test_backlog_does_not_shut_out_another_queue(clock, bulk_cost, chat_cost):
     assert Job.objects.pending().exists()
 
 
-def test_paused_queue_holds_up_other_queues_only_for_a_while(clock):
+def test_queue_without_a_worker_holds_up_other_queues_only_for_a_while(clock):
     reserve(clock, 100)
-    Queue.objects.pause("z")
     [cheap] = dispatch(1)
     clock.move(HOUR * 0.9)
-    assert run() == []
+    assert run(queues="default") == []
     clock.move(HOUR * 0.6)
-    assert run() == [cheap]
+    assert run(queues="default") == [cheap]
+
+
+@pytest.mark.parametrize("cost", [1, 30])
+def test_paused_queue_reserves_nothing(clock, cost):
+    reserve(clock, 100)
+    Queue.objects.pause("z")
+    assert dispatch(cost) == run()
 
 
 def test_reservation_ends_if_the_job_finds_no_room(clock):

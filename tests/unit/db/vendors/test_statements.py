@@ -12,7 +12,7 @@ from django.db import connection
 from django_leasequeue.db import ClaimedJobRow
 from django_leasequeue.db.queries.claims import LaneRow
 from django_leasequeue.db.vendors import mysql, postgresql, sqlite
-from django_leasequeue.models import Job, Queue, WaitingLine
+from django_leasequeue.models import Job, LimitKey, Queue, WaitingLine
 
 VENDORS = [
     (postgresql, postgresql.PostgreSQLStatements),
@@ -88,13 +88,14 @@ def test_statements_name_only_existing_columns(statements_class):
     """Catch a misspelt name without a server, since mypy doesn't read SQL."""
     known = {*OTHER_NAMES, *LaneRow._fields}
     known |= {field.column for field in Job._meta.concrete_fields}
-    known |= {index.name for index in Job._meta.indexes}
+    known |= {index.name for index in (*Job._meta.indexes, *LimitKey._meta.indexes)}
     for model, name in (
         (Queue, "name"),
         (Queue, "paused_at"),
         (Queue, "paused_until"),
         (Queue, "resumed_at"),
         (WaitingLine, "wake_at"),
+        (LimitKey, "limit"),
     ):
         known |= {model._meta.db_table, model._meta.get_field(name).column}
     sql = " ".join(every_statement(build(statements_class)))
