@@ -17,7 +17,8 @@ from django_leasequeue import Concurrency, JobSpec, Rate
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.models import Job, LimitKey
 
-JOBS_PER_BATCH, MAX_JOB_SECONDS, MAX_COST = 10, 0.5, 10
+JOBS_PER_BATCH, BATCH_INTERVAL_SECONDS = 3, 0.25
+MAX_JOB_SECONDS, MAX_COST = 0.5, 10
 # The range of seconds for which a pause lasts, and for which an override outlasts it.
 PAUSE_SECONDS, OVERRIDE_SECONDS = (2.0, 3.0), (0.5, 1.5)
 
@@ -60,7 +61,6 @@ class LimitChanger:
         value = self._rng.choice(limit.overrides)
         changes = self.history.limits[key]
         changes.append(_change(value, keys.override, key, value, limit.per or 0))
-        self._dispatch_for(0)
         action()
         self._dispatch_for(self._rng.uniform(*OVERRIDE_SECONDS))
         changes.append(_change(limit.limit, keys.reset, key))
@@ -74,19 +74,22 @@ class LimitChanger:
         )
         until = datetime.fromtimestamp(end, UTC) if is_timed else None
         changes.append(_change(0, keys.pause, key, until=until))
-        self._dispatch_for(seconds)
+        self._dispatch_for(seconds + BATCH_INTERVAL_SECONDS)  # Outlast a timed pause.
         changes.append(
             Change(end, end, inf) if is_timed else _change(inf, keys.resume, key)
         )
 
     def _dispatch_for(self, seconds):
-        """Dispatch a batch of jobs, and wait."""
+        for _ in range(round(seconds / BATCH_INTERVAL_SECONDS)):
+            self._dispatch_batch()
+            time.sleep(BATCH_INTERVAL_SECONDS)
+
+    def _dispatch_batch(self):
         specs = [self._build_spec() for _ in range(JOBS_PER_BATCH)]
         try:
             self.added += [job.pk for job, _ in Job.objects.dispatch_many(specs)]
         except (Error, DispatchConflict):
             connection.close()
-        time.sleep(seconds)
 
     def _build_spec(self):
         rng = self._rng

@@ -487,3 +487,24 @@ def test_override_of_a_task_counts_only_later_runs(step):
     assert step(claim(3)) == {(3, 1)}
     step(call("reset", key="task:plain"))
     assert step(claim(4)) == {(4, 1)}
+
+
+@pytest.mark.parametrize(
+    "limit", [{"concurrency": [("l", 2)]}, {"rate": [("c", 2, 930)]}]
+)
+def test_override_applies_down_and_up_at_the_next_claim(limit):
+    apply, key = Comparison().apply, "c" if "rate" in limit else "l"
+    apply(call("dispatch_many", specs=[{"name": n, **limit} for n in (1, 2, 3, 4)]))
+    apply(call("override", key=key, limit=1))
+    assert apply(claim(1)) == {(1, 1)}
+    apply(call("override", key=key, limit=3))
+    assert apply(claim(2)) == {(2, 1), (3, 1)}
+
+
+def test_refund_leaves_the_cost_of_other_jobs(step):
+    specs = [{"name": name, "rate": [("c", 10, 930, 4)]} for name in (1, 2, 3, 4)]
+    step(call("dispatch_many", specs=specs))
+    assert step(claim(1)) == {(1, 1), (2, 1)}
+    for _ in range(2):
+        step(call("set_cost", run=(1, 1), key="c", cost=0))
+    assert step(claim(2)) == {(3, 1)}

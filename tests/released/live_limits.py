@@ -19,6 +19,7 @@ OPTIONS = [
     {"concurrency": KEY},
     {"concurrency": [KEY, "other"]},
     {"rate": TOKENS},
+    {"rate": Rate("calls", 1000, per=3600)},
     {"concurrency": KEY, "rate": TOKENS},
 ]
 JOBS = list(product([note, note_and_refund], OPTIONS, ["a", "b"], range(3)))
@@ -49,6 +50,7 @@ def hold_backlog(path):
     keys.override("tokens", 1, per=3600)
     keys.pause(note)
     keys.pause("key", until=86400)
+    keys.pause("calls")
     drain()
     assert Job.objects.filter(claims__gt=0).count() == 1 + FREE_JOBS
     assert Job.objects.filter(concurrency_key__startswith="task:").exists()
@@ -81,6 +83,7 @@ def work_and_change_limits(path):
     changes = [
         lambda: keys.resume(note),
         lambda: keys.resume("key"),
+        lambda: keys.resume("calls"),
         lambda: keys.reset("tokens"),
         lambda: keys.override(note_and_refund, 1),
         lambda: keys.pause(note),
