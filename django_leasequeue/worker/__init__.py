@@ -15,7 +15,7 @@ from django_leasequeue.exceptions import JobNotRunnable
 def run_job(job_id: int, *, using: str | None = None) -> str:
     """Run one pending job in this process, wait for it, and return how the run ended.
 
-    The job runs even if it is not due or its queue is paused. This counts as a normal
+    The job runs even if it is not due, and despite any pause. This counts as a normal
     attempt, and any retries are left to workers. The work happens in other threads, so
     the caller's connections are unaffected. `using` is the database alias.
 
