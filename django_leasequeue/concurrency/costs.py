@@ -118,20 +118,5 @@ class _LockedRate:
     def columns(self) -> dict[str, object]:
         """The values to store in the row."""
         row = self._row
-        state = line_rows.WaitingLineState(
-            row.id,
-            row.key,
-            row.per,
-            self._window,
-            set(),
-            has_waiting_jobs=False,
-            used_at=self._now,
-            wake_at=None,
-            reservation=None,
-            override=None,
-            paused_until=None,
-        )
-        values = state.get_column_values()
-        return {name: values[name] for name in ("starts", "used_at", "kept_until")} | {
-            "wake_at": row.now if self.wakes_jobs else row.wake_at
-        }
+        values = line_rows.get_usage_values(self._window, row.per, self._now)
+        return values | {"wake_at": row.now if self.wakes_jobs else row.wake_at}

@@ -121,22 +121,30 @@ class WaitingLineState:
 
     def get_column_values(self) -> dict[str, object]:
         """Return the values to store in the line's row."""
-        retention = (
-            round((self.rate_period_seconds or 0) * MICROS_PER_SECOND)
-            + _EMPTY_LINE_RETENTION_MICROS
-        )
-        # Round up, because an update is far cheaper if no indexed column changes.
-        kept_until = self.used_at + retention
-        kept_until += -kept_until % USED_AT_PRECISION_MICROS
-        starts = self.rate_window.job_starts_to_save if self.rate_window else []
         return {
-            "starts": json.dumps(starts, separators=(",", ":")),
+            **get_usage_values(
+                self.rate_window, self.rate_period_seconds, self.used_at
+            ),
             "shared": json.dumps(sorted(self.shared_limit_ids), separators=(",", ":")),
             "reservation": self.reservation and json.dumps(self.reservation),
             "wake_at": self.wake_at and micros_to_datetime(self.wake_at),
-            "used_at": micros_to_datetime(self.used_at),
-            "kept_until": micros_to_datetime(kept_until),
         }
+
+
+def get_usage_values(
+    window: RateWindow | None, per: float | None, used_at: int
+) -> dict[str, object]:
+    """Return the values of the columns that record a limit's recent use."""
+    retention = round((per or 0) * MICROS_PER_SECOND) + _EMPTY_LINE_RETENTION_MICROS
+    # Round up, because an update is far cheaper if no indexed column changes.
+    kept_until = used_at + retention
+    kept_until += -kept_until % USED_AT_PRECISION_MICROS
+    starts = window.job_starts_to_save if window else []
+    return {
+        "starts": json.dumps(starts, separators=(",", ":")),
+        "used_at": micros_to_datetime(used_at),
+        "kept_until": micros_to_datetime(kept_until),
+    }
 
 
 def insert_lines(
