@@ -41,7 +41,8 @@ def choose_period(rows: QuerySet[Job], key: str, per: Duration | None) -> float 
 
     `per` is the caller's argument: None to leave it open, or 0 for the concurrency key.
     """
-    known = find_known_periods(rows, key)
+    # A job that no worker has met may add a period to a key that is already in use.
+    known = _find_periods_in_use(rows, key) | _find_periods_of_new_jobs(rows, key)
     if per is not None:
         return match_period(key, per, known)
     if not known:
@@ -77,12 +78,18 @@ def match_period(
 
 def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     """Return the periods that tasks, settings and recent jobs give to a key."""
+    return _find_periods_in_use(rows, key) or _find_periods_of_new_jobs(rows, key)
+
+
+def _find_periods_in_use(rows: QuerySet[Job], key: str) -> set[float | None]:
     lines = slots.waiting_lines_queryset(rows).filter(key=key)
     periods = {*lines.values_list("per", flat=True), *_iter_declared_periods(key)}
     if slots.slots_queryset(rows).filter(key=key).exists():
         periods.add(None)
-    if periods:
-        return periods
+    return periods
+
+
+def _find_periods_of_new_jobs(rows: QuerySet[Job], key: str) -> set[float | None]:
     newest = rows.order_by("-pk").values_list(*limits_to_column_values([]), named=True)
     return {
         limit.per

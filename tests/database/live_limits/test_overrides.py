@@ -200,3 +200,13 @@ def test_invalid_override_stores_nothing(limit, per, error, message):
     with pytest.raises(error, match=message):
         limits.override("k", limit, per)
     assert not limits.exists()
+
+
+def test_override_finds_a_new_rate_of_a_key_that_workers_know():
+    dispatch(rate=Rate("k", 1, per=HOUR))
+    assert start()
+    dispatch(3, rate=Rate("k", 1, per=60))
+    with pytest.raises(ValueError, match="several limits"):
+        limits.override("k", 3)
+    limits.override("k", 3, per=60)
+    assert len(start()) == 3
