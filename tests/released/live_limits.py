@@ -9,7 +9,7 @@ from django.apps import apps
 from django.core.management import call_command
 from django.db import connection
 
-from django_leasequeue import Concurrency, Rate
+from django_leasequeue import Concurrency, Rate, clock
 from django_leasequeue.models import Job
 from tests.released.tasks import note, note_and_refund
 
@@ -19,14 +19,15 @@ OPTIONS = [
     {"concurrency": KEY},
     {"concurrency": [KEY, "other"]},
     {"rate": TOKENS},
-    {"rate": Rate("calls", 1000, per=3600)},
     {"concurrency": KEY, "rate": TOKENS},
 ]
 JOBS = list(product([note, note_and_refund], OPTIONS, ["a", "b"], range(3)))
+# No other job shares this rate, so only a check of its line can wake this one.
+JOBS += [(note_and_refund, {"rate": Rate("calls", 1000, per=3600)}, "a", 0)]
 # The jobs of note_and_refund() that have no limit. No pause holds them.
 FREE_JOBS = 6
 # A drain may end before it has checked the waiting jobs, or while another worker has a slot.
-MAX_DRAINS = 200
+MAX_SECONDS_OF_DRAINS = 90
 
 
 def drain():
@@ -68,10 +69,9 @@ def finish_backlog(path):
     """Run workers until all jobs have finished, and check that each has run once."""
     assert all(job.why() and job.timeline() for job in Job.objects.all())
     unfinished = Job.objects.exclude(status="succeeded")
-    for _ in range(MAX_DRAINS):
+    deadline = clock.now() + MAX_SECONDS_OF_DRAINS
+    while unfinished.exists() and clock.now() < deadline:
         drain()
-        if not unfinished.exists():
-            break
     assert not unfinished.exists(), [job.why() for job in unfinished[:3]]
     words = [line.split()[0] for line in Path(path).read_text().splitlines()]
     assert len(words) == len(set(words)) == 1 + len(JOBS)
