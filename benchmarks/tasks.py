@@ -116,7 +116,7 @@ def changed_a(
     context, directory: str, costs: dict[str, int], real_cost: int, seconds: float
 ) -> None:
     """Correct the cost of the rate "tokens", and record the run for benchmarks.live_limits."""
-    start = context._job.claimed_at.timestamp()
+    claimed, start = context._job.claimed_at.timestamp(), datetime.now(UTC).timestamp()
     costs = (
         costs | {"tokens": min(real_cost, costs["tokens"])}
         if "tokens" in costs
@@ -124,7 +124,7 @@ def changed_a(
     )
 
     def record(end: float) -> None:
-        run = [context.fence[0], os.getpid(), start, end, costs]
+        run = [context.fence[0], os.getpid(), claimed, start, end, costs]
         with open(f"{directory}/changed-runs", "ab", buffering=0) as file:
             file.write(json.dumps(run).encode() + b"\n")
 

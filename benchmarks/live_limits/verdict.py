@@ -38,10 +38,14 @@ class Change(NamedTuple):
 
 
 class Run(NamedTuple):
-    """A run, the least that it has cost for each key, and the last time that it held its lease."""
+    """A run, the least that it has cost for each key, and the last time that it held its lease.
+
+    Its claim read its slots after `claimed`, and before the task's `start`.
+    """
 
     job: int
     process: int
+    claimed: float
     start: float
     end: float
     costs: dict[str, int]
@@ -80,7 +84,7 @@ def find_problems(history, directory):
             costs = [
                 other.costs[key]
                 for other, _ in limits
-                if other.start <= run.start < _counts_until(other, own.per)
+                if _counts_against(other, run, own.per)
             ]
             # A job that costs more than an override starts alone.
             if sum(costs) > limit and sum(map(bool, costs)) > 1:
@@ -88,24 +92,26 @@ def find_problems(history, directory):
     return problems
 
 
-def _counts_until(run, per):
-    return (run.start + per if per else run.end) - CLOCK_TOLERANCE_SECONDS
+def _counts_against(other, run, per):
+    if per:
+        return 0 <= run.claimed - other.claimed < per - CLOCK_TOLERANCE_SECONDS
+    return other.start <= run.start < min(other.end, run.end)
 
 
 def _get_highest_value(changes, initial, run, runs):
     """Return the highest of the values that the run's claim may have read."""
     claim_began = max(
         (
-            other.start
+            other.claimed
             for other in runs
             if other.process == run.process
-            and other.start < run.start - MAX_CLAIM_SECONDS
+            and other.claimed < run.claimed - MAX_CLAIM_SECONDS
         ),
         default=0,
     )
     highest = initial
     for change in changes:
-        if change.began <= run.start + CLOCK_TOLERANCE_SECONDS:
+        if change.began <= run.start:
             is_known = change.ended < claim_began
             highest = change.value if is_known else max(highest, change.value)
     return highest
