@@ -82,6 +82,10 @@ class ProgressWriter:
                     self._cost_reported_event.set()
                     self._wake_thread()
 
+    @property
+    def has_unsaved_costs(self) -> bool:
+        return bool(self._unsaved_costs)
+
     def _wake_thread(self) -> None:
         if self._thread is None:
             self._thread = create_essential_thread(

@@ -380,6 +380,14 @@ def test_refund_of_a_stopping_worker_wakes_another_worker(worker_process, announ
     assert get_total() == 201
 
 
+def test_drain_waits_for_its_own_refunds(worker_process):
+    with with_worker_tasks():
+        task = worker_tasks.spend.using(rate=tokens(900))
+        Job.objects.dispatch_many([task.spec(1)] * 12)
+    assert worker_process("--in-process", "--drain", settings=SETTINGS).wait() == 0
+    assert not Job.objects.pending().exists()
+
+
 def test_idle_workers_are_notified_only_if_jobs_wait():
     usage = start_usage(1000)
     with mock.patch.object(db, "notify_workers") as notify:

@@ -153,6 +153,11 @@ def report_cost(context, path, cost):
     context.set_cost("tokens", cost)
 
 
+@task(takes_context=True)
+def spend(context, cost):
+    context.set_cost("tokens", cost)
+
+
 def _report_progress(context, path):
     for done in range(100):
         context.progress(done, 100, "rows")
