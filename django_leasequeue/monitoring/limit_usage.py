@@ -116,12 +116,12 @@ class LimitReport(NamedTuple):
 
 
 def read_limits(
-    using: str, count: int, search: str = "", *, only_changed: bool = False
+    using: str, count: int, search: str = "", *, min_waiting: float = 0
 ) -> LimitReport:
     """Return up to `count` limits whose key contains `search`.
 
     An exact match comes first, then the paused keys, then those with the most waiting
-    jobs. With `only_changed`, a limit must be paused or overridden.
+    jobs. A limit that is neither paused nor overridden needs `min_waiting` waiting jobs.
     """
     reader = _Reader(using)
     reader.read()
@@ -132,7 +132,7 @@ def read_limits(
         usage
         for pair, usage in reader.found.items()
         if term in usage.key.casefold() or usage.key == exact
-        if not only_changed or usage.key in paused or pair in overridden
+        if usage.waiting >= min_waiting or usage.key in paused or pair in overridden
     ]
     matches.sort(
         key=lambda usage: (

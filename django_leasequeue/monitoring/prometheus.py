@@ -45,8 +45,9 @@ _USAGE_GAUGES = {
     "async_tasks": "Async jobs that the live workers can run at once.",
     "busy_async_tasks": "Async jobs that are running.",
 }
-# A project may have a key per customer, so only this many limits get their own series.
-MAX_LABELLED_LIMITS = 20
+# A project may have a key per customer or per job. So a limit gets its own series only if it
+# is paused, is overridden or has a backlog, and only the first few of those do.
+MAX_LABELLED_LIMITS, MIN_LABELLED_BACKLOG = 20, 100
 # Maps each LimitUsage attribute to the name and help text of its per-limit gauge.
 _LIMIT_GAUGES = {
     "limit": ("limit_value", "The limit in force."),
@@ -187,7 +188,7 @@ def _collect_schedule_metrics(using: str) -> Iterator[Metric]:
 
 
 def _collect_limit_metrics(using: str) -> Iterator[Metric]:
-    report = read_limits(using, MAX_LABELLED_LIMITS)
+    report = read_limits(using, MAX_LABELLED_LIMITS, min_waiting=MIN_LABELLED_BACKLOG)
     for attribute, (name, help_text) in _LIMIT_GAUGES.items():
         family = GaugeMetricFamily(
             f"leasequeue_{name}", help_text, labels=["key", "per"]

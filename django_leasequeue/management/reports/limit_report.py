@@ -1,5 +1,6 @@
 """The list of `manage.py jobs limits`."""
 
+from math import inf
 from typing import Any
 
 from django_leasequeue.management.job_selection import CommandContext
@@ -26,7 +27,9 @@ def list_limits(
     context: CommandContext, search: str = "", changed: bool = False, limit: int = 100
 ) -> None:
     """Print the limits, followed by the details of their pauses and overrides."""
-    report = read_limits(context.database, limit, search, only_changed=changed)
+    report = read_limits(
+        context.database, limit, search, min_waiting=inf if changed else 0
+    )
     if context.wants_json:
         context.print_json([_as_dict(usage) for usage in report.limits])
     elif report.limits:

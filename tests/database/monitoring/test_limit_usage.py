@@ -111,7 +111,7 @@ def test_order_search_and_totals():
     assert keys() == ["unused", "ab", "a", "plan", "c"]
     assert keys(2, "a") == ["a", "ab"]
     assert keys(9, "B") == ["ab"]
-    assert keys(only_changed=True) == ["unused", "plan"]
+    assert keys(min_waiting=float("inf")) == ["unused", "plan"]
     report = read(2)
     assert (report.omitted_count, report.paused_count, report.overridden_count) == (
         3,

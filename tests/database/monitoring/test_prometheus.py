@@ -145,6 +145,9 @@ def test_dashboard_matches_grafana_schema():
 
 def test_only_the_first_limits_get_their_own_series(monkeypatch):
     monkeypatch.setattr(prometheus, "MAX_LABELLED_LIMITS", 2)
+    monkeypatch.setattr(prometheus, "MIN_LABELLED_BACKLOG", 3)
+    # A key without a backlog is neither labelled nor counted as omitted.
+    Job.objects.dispatch_many([add.using(concurrency="user:1").spec(1, 2)] * 3)
     Job.objects.dispatch_many([add.using(rate=Rate("api", 2, per=60)).spec(1, 2)] * 5)
     claim()
     LimitKey.objects.pause("unused")
