@@ -61,6 +61,35 @@ def resolve_key(key: object) -> dict[str, str]:
     return {get_task_key(each): each for each in get_task_names(name)}
 
 
+def find_queue(key: object) -> str | None:
+    """Return the queue of a registered task, or None for any other key."""
+    name = next(iter(resolve_key(key).values()))
+    task = registry.find(name) if name else None
+    return task.queue if task else None
+
+
+def choose_period(
+    rows: QuerySet[Job], key: object, per: Duration | None, *, warn: bool = True
+) -> float | None:
+    """Like periods.choose_period(), but for a task as well as a key."""
+    if find_queue(key) is None:
+        name = next(iter(resolve_key(key)))
+        _check_not_a_task_name(rows, name)
+        return periods.choose_period(rows, name, per, warn=warn)
+    if per:
+        raise ValueError(
+            "A task's override limits how many of its jobs run at once, so it has no period."
+        )
+    return None
+
+
+def _check_not_a_task_name(rows: QuerySet[Job], key: str) -> None:
+    if registry.find(key) and not periods.find_known_periods(rows, key):
+        raise ValueError(
+            f"No job has the key {key!r}. To name the task, write {TASK_KEY_PREFIX + key!r}."
+        )
+
+
 def pause(
     rows: QuerySet[Job],
     key: object,
@@ -71,6 +100,7 @@ def pause(
     """Pause the key or extend its pause. Return False if that would change nothing."""
     table = limit_keys_queryset(rows)
     (name, task), *_ = resolve_key(key).items()
+    _check_not_a_task_name(rows, name)
     texts = {
         "paused_by": clean_text(table, "paused_by", by, argument="by"),
         "reason": clean_text(table, "reason", reason, argument="reason"),
@@ -130,10 +160,7 @@ def override(
         ),
         "wake_at": db.DatabaseNow(),
     }
-    if task and registry.find(task):
-        period = periods.match_period(name, per or 0, [None])
-    else:
-        period = periods.choose_period(rows, name, per)
+    period = choose_period(rows, key, per)
     update = partial(_update, rows, name, period, ~Q(limit=limit), values, by)
     is_changed = update() or (_create_row(rows, name, period, task) and update())
     # An override from before the task was renamed would still apply.

@@ -25,6 +25,7 @@ from django_leasequeue.concurrency import (
 from django_leasequeue.concurrency.limit_keys import limit_keys_queryset
 from django_leasequeue.conf import conf, get_raw_queue_settings
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 if TYPE_CHECKING:
@@ -36,15 +37,29 @@ _MAX_JOBS_TO_READ = 1000
 _PERIOD_TOLERANCE = 0.001
 
 
-def choose_period(rows: QuerySet[Job], key: str, per: Duration | None) -> float | None:
+class UnknownPeriodError(ValueError):
+    """Raised if a key is known to have limits, but none with the given period."""
+
+
+def choose_period(
+    rows: QuerySet[Job], key: str, per: Duration | None, *, warn: bool = True
+) -> float | None:
     """Return the period of the limit to override. Raise ValueError if there is a doubt.
 
     `per` is the caller's argument: None to leave it open, or 0 for the concurrency key.
+    Without `warn`, the caller must report an unknown key, and an unknown period always
+    raises.
     """
-    # A job that no worker has met may add a period to a key that is already in use.
-    known = _find_periods_in_use(rows, key) | _find_periods_of_new_jobs(rows, key)
+    known = find_known_periods(rows, key)
     if per is not None:
-        return match_period(key, per, known)
+        try:
+            return match_period(key, per, known)
+        except UnknownPeriodError:
+            # A function's limits are unknown until a job has them.
+            if not (warn and any(task.computed_limit_options for task in _get_tasks())):
+                raise
+        warn_at_caller("No recent job has this key with that period. Check `per`.")
+        return match_period(key, per, ())
     if not known:
         overrides = limit_keys_queryset(rows).filter(key=key, limit__isnull=False)
         known = set(overrides.values_list("per", flat=True))
@@ -52,9 +67,9 @@ def choose_period(rows: QuerySet[Job], key: str, per: Duration | None) -> float 
         raise ValueError(
             f"The key {key!r} has several limits. Name one: {_describe(known)}."
         )
-    if not known:
+    if warn and not known:
         warn_at_caller(
-            "No task or recent job has this key, so the override is taken to be for a "
+            "The limits of this key are unknown, so the override is taken to be for a "
             "concurrency key. Pass per=0 to confirm that, or the period of its rate."
         )
     return next(iter(known), None)
@@ -69,7 +84,7 @@ def match_period(
         return seconds or None
     nearest = min(known, key=lambda period: abs((period or 0) - seconds))
     if not isclose(nearest or 0, seconds, rel_tol=_PERIOD_TOLERANCE):
-        raise ValueError(
+        raise UnknownPeriodError(
             f"The key {key!r} has no limit with per={seconds:g}. "
             f"Use {_describe(known)}."
         )
@@ -78,25 +93,24 @@ def match_period(
 
 def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     """Return the periods that tasks, settings and recent jobs give to a key."""
-    return _find_periods_in_use(rows, key) or _find_periods_of_new_jobs(rows, key)
-
-
-def _find_periods_in_use(rows: QuerySet[Job], key: str) -> set[float | None]:
     lines = slots.waiting_lines_queryset(rows).filter(key=key)
     periods = {*lines.values_list("per", flat=True), *_iter_declared_periods(key)}
     if slots.slots_queryset(rows).filter(key=key).exists():
         periods.add(None)
-    return periods
-
-
-def _find_periods_of_new_jobs(rows: QuerySet[Job], key: str) -> set[float | None]:
     newest = rows.order_by("-pk").values_list(*limits_to_column_values([]), named=True)
-    return {
+    return periods | {
         limit.per
         for job in newest[:_MAX_JOBS_TO_READ]
         for limit in get_job_limits(job)
         if limit.key == key
     }
+
+
+def _get_tasks() -> list[TaskOptions]:
+    # A module that can't be imported must not keep an operator from changing a limit.
+    with suppress(Exception):
+        registry.autodiscover()
+    return [registry.get(name) for name in registry.get_task_names()]
 
 
 def _iter_declared_periods(key: str) -> Iterator[float | None]:
@@ -105,10 +119,9 @@ def _iter_declared_periods(key: str) -> Iterator[float | None]:
         if key == get_queue_limit_key(queue):
             yield from (rate.per for rate in conf.rates(queue))
             yield from [None] if conf.concurrency(queue) else []
-    # A module that can't be imported must not keep an operator from changing a limit.
-    with suppress(Exception):
-        registry.autodiscover()
-    for task in map(registry.get, registry.get_task_names()):
+    for task in _get_tasks():
+        if task.computed_limit_options:
+            continue  # Its function may give the same key another limit.
         keys, rates = task.concurrency_keys, task.rates
         for limit in [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]:
             if _can_produce(limit.key, key):

@@ -49,7 +49,7 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
 
         `until` is as for a queue: a call can extend a pause, but never shortens one.
         """
-        rows = self._get_job_queryset()
+        rows = self._get_job_queryset(key)
         with db.add_migration_hint(rows):
             return changes.pause(rows, key, until, by, reason)
 
@@ -68,7 +68,7 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
     @alters_data
     def resume(self, key: TaskLike, *, by: str = "") -> bool:
         """End the key's pause. An override stays."""
-        rows = self._get_job_queryset()
+        rows = self._get_job_queryset(key)
         with db.add_migration_hint(rows):
             return changes.resume(rows, key, by)
 
@@ -92,7 +92,7 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
         If the key has several limits, `per` names one: a rate's period, or 0 for the
         concurrency key. For a task, `limit` is how many of its jobs may run at once.
         """
-        rows = self._get_job_queryset()
+        rows = self._get_job_queryset(key)
         with db.add_migration_hint(rows):
             return changes.override(rows, key, limit, per, by, reason)
 
@@ -114,7 +114,7 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
         self, key: TaskLike, per: Duration | None = None, *, by: str = ""
     ) -> bool:
         """End the key's overrides, or only the one that `per` names. A pause stays."""
-        rows = self._get_job_queryset()
+        rows = self._get_job_queryset(key)
         with db.add_migration_hint(rows):
             return changes.reset(rows, key, per, by)
 
@@ -125,8 +125,11 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
         """See reset()."""
         return await sync_to_async(self.reset)(key, per, by=by)
 
-    def _get_job_queryset(self) -> models.QuerySet[Job]:
-        return models.QuerySet(Job, using=self._get_write_queryset().db)
+    def _get_job_queryset(self, key: TaskLike) -> models.QuerySet[Job]:
+        """Return the jobs of the key's database. A task follows the router of its queue."""
+        queue = changes.find_queue(key)
+        rows = self._get_queryset_for_queues([queue] if queue else [])
+        return models.QuerySet(Job, using=rows.db)
 
 
 # Type checkers can't infer the class that from_queryset() creates, so declare it for them.

@@ -4,8 +4,8 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
-from django_leasequeue.live_limits.changes import resolve_key
+from django_leasequeue.db.routing import get_other_database
+from django_leasequeue.live_limits.changes import find_queue, resolve_key
 from django_leasequeue.live_limits.periods import find_known_periods
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_protocol
@@ -45,19 +45,19 @@ def describe_unknown_key(jobs: QuerySet[Job], key: str) -> str:
         return ""
     if find_known_periods(jobs, name):
         return ""
-    if registry.find(key):
-        text = _("To name the task, write “%(key)s”.")
-        return text % {"key": TASK_KEY_PREFIX + key}
     text = _(
-        "No task, setting or recent job has the key “%(key)s”. Check the spelling."
+        "No task, setting or recent job has the key “%(key)s”, so the change has no effect "
+        "yet. Check the spelling."
     )
     return text % {"key": key}
 
 
-def get_default_period(jobs: QuerySet[Job], key: str) -> float | None:
-    """Return the `per` for an override that names none.
-
-    It is 0 if no limit of the key is known, since override() would otherwise repeat
-    describe_unknown_key() as a Python warning.
-    """
-    return None if find_known_periods(jobs, next(iter(resolve_key(key)))) else 0
+def describe_other_database(key: str, using: str) -> str:
+    """Return a warning if the key names a task whose queue is in another database, or else ""."""
+    queue = find_queue(key)
+    alias = queue and get_other_database(queue, using)
+    text = _(
+        "The task’s queue is in the database “%(alias)s”. To reach its jobs, run “manage.py "
+        "jobs limits” with --database."
+    )
+    return text % {"alias": alias} if alias else ""

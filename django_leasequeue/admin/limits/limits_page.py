@@ -1,6 +1,7 @@
 """The page that lists the limits, and the page that confirms a change of one."""
 
 from datetime import datetime
+from math import inf
 from typing import Any
 
 from django.contrib import messages
@@ -17,6 +18,7 @@ from django_leasequeue.admin.limits.limit_links import can_change_limits, get_ch
 from django_leasequeue.admin.queues.queue_rows import describe_change
 from django_leasequeue.concurrency import get_waiting_line_id
 from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
+from django_leasequeue.live_limits.changes import choose_period
 from django_leasequeue.models import LimitKey
 from django_leasequeue.monitoring import limit_advice
 from django_leasequeue.monitoring.limit_usage import LimitUsage, read_limits
@@ -42,7 +44,9 @@ class LimitsPageAdmin(ReadOnlyAdmin):
         using = get_job_table().db
         search = make_storable_text(request.GET.get("q", ""), _MAX_PARAMETER_LENGTH)
         changed = bool(request.GET.get("changed"))
-        report = read_limits(using, MAX_LISTED_LIMITS, search, only_changed=changed)
+        report = read_limits(
+            using, MAX_LISTED_LIMITS, search, min_waiting=inf if changed else 0
+        )
         can_change = can_change_limits(request)
         context = {
             **self.get_page_context(request, capfirst(_("limits"))),
@@ -106,19 +110,23 @@ class LimitsPageAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, name: str, key: str, **arguments: Any
     ) -> HttpResponse:
         jobs, action = get_job_table(), ACTIONS[name]
-        if name == "override" and arguments["per"] is None:
-            arguments["per"] = limit_advice.get_default_period(jobs, key)
+        if name == "override":
+            arguments["per"] = (
+                choose_period(jobs, key, arguments["per"], warn=False) or 0
+            )
         change = getattr(LimitKey.objects.using(jobs.db), name)
         if change(key, **arguments, by=request.user.get_username()):
             per = arguments.get("per")
             row = LimitKey(pk=get_waiting_line_id(key, per), key=key)
             period = f" Period: {format_seconds(per)} s." if per else ""
-            self.log_change(request, row, action.logged % arguments + period)
+            reason = f" Reason: {text}" if (text := arguments.get("reason")) else ""
+            self.log_change(request, row, action.logged % arguments + period + reason)
             self.message_user(request, action.done % {"key": key}, messages.SUCCESS)
         else:
             self.message_user(request, _("Nothing was changed."), messages.WARNING)
         if name in ("pause", "override") and (
             warning := limit_advice.describe_unknown_key(jobs, key)
+            or limit_advice.describe_other_database(key, jobs.db)
         ):
             self.message_user(request, warning, messages.WARNING)
         return HttpResponseRedirect(self._url("job_limits", q=key))
@@ -128,7 +136,7 @@ class LimitsPageAdmin(ReadOnlyAdmin):
         own = usage.describe_own_limits(display.format_count)
         return {
             "usage": usage,
-            "name": display.truncate_name(usage.task or usage.key),
+            "name": display.truncate_name(usage.name),
             "task_url": usage.task and self._url("job_task", name=usage.task),
             "period": usage.per and format_seconds(usage.per),
             "limit": display.format_count(usage.limit or 0) if override else own,

@@ -20,6 +20,7 @@ from django_leasequeue.concurrency import (
     Limit,
     backlog,
     line_rows,
+    parse_limits,
     slots,
 )
 from django_leasequeue.db.claim_order import due_earlier_condition
@@ -495,9 +496,14 @@ def _explain_exhausted_limits(
 ) -> list[Cause]:
     """Return a cause for each rate or concurrency limit that is currently exhausted."""
     causes = []
+    costs = {
+        own.waiting_line_id: own.cost for own in parse_limits(diagnostics.job.limits)
+    }
     for rate, next_start in line_rows.get_exhausted_rate_limits(
         diagnostics.rows, limits
     ).items():
+        # `limits` has a cost that exceeds an override cut to fit.
+        rate = rate._replace(cost=costs[rate.waiting_line_id])
         sentence = ngettext(
             "It is waiting for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s "
             "s. The limit has room for the first job in line at %(at)s.",

@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.live_limits.changes import resolve_key
+from django_leasequeue.live_limits.changes import choose_period, resolve_key
 from django_leasequeue.management.arguments import (
     parse_duration_argument,
     parse_limit_argument,
@@ -108,8 +108,12 @@ def run(context: CommandContext) -> None:
 
 def _change(context: CommandContext, action: str, options: dict[str, Any]) -> None:
     key, rows = context.arguments[action], LimitKey.objects.using(context.database)
+    key, limit = key if action == "override" else (key, "")
+    if not context.arguments["database"] and (
+        problem := limit_advice.describe_other_database(key, context.database)
+    ):
+        raise ValueError(problem)
     if action == "override":
-        key, limit = key
         changed, text = _override(context, key, limit, options)
     elif action == "pause":
         changed, text = _pause(context, key, options)
@@ -156,11 +160,11 @@ def _override(
     context: CommandContext, key: str, text: str, options: dict[str, Any]
 ) -> tuple[bool, str]:
     try:
-        limit = int(text)
+        limit = int(text.replace(",", ""))  # The list shows "1,000".
     except ValueError:
         raise ValueError(f"The limit must be a whole number, not {text!r}.") from None
-    if "per" not in options:
-        options["per"] = limit_advice.get_default_period(context.jobs, key)
+    per = choose_period(context.jobs, key, options.get("per"), warn=False)
+    options["per"] = per or 0
     rows = LimitKey.objects.using(context.database)
     changed = rows.override(key, limit, **options)
     overrides = rows.overridden().filter(key__in=resolve_key(key)).order_by("per")

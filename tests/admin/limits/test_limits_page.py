@@ -90,8 +90,8 @@ def test_links_change_the_limit_of_their_row_and_are_logged(client, operator, ba
     assert not (LimitKey.objects.paused() | LimitKey.objects.overridden()).exists()
     log = LogEntry.objects.filter(object_repr="api").order_by("pk")
     assert [entry.change_message for entry in log] == [
-        "Set the limit to 9. Period: 8.571 s.",
-        "Paused.",
+        "Set the limit to 9. Period: 8.571 s. Reason: New plan",
+        "Paused. Reason: 429",
         "Resumed.",
         "Reset the limit. Period: 8.571 s.",
     ]

@@ -210,3 +210,26 @@ def test_override_finds_a_new_rate_of_a_key_that_workers_know():
         limits.override("k", 3)
     limits.override("k", 3, per=60)
     assert len(start()) == 3
+
+
+def test_rate_of_a_function_is_not_mistaken_for_a_concurrency_key():
+    def send(seller): ...
+
+    def get_rate(seller):
+        return Rate(f"seller:{seller}", 3, per=60)
+
+    with temporary_task(send, concurrency="seller:{seller}", rate=get_rate):
+        limits.override("seller:7", 60, per=60)
+        with pytest.warns(LeaseQueueWarning, match="Pass per=0"):
+            limits.override("seller:8", 60)
+        dispatch(concurrency="seller:9")
+        with pytest.warns(LeaseQueueWarning, match="that period"):
+            limits.override("seller:9", 60, per=60)
+    assert {("seller:7", 60, 60), ("seller:9", 60, 60)} < overrides()
+
+
+def test_why_names_the_real_cost_under_a_lower_override():
+    *_, last = dispatch(2, rate=Rate("k", 5000, per=HOUR, cost=1000))
+    limits.override("k", 200)
+    start()
+    assert "costs 1000 of the 200" in str(Job.objects.get(pk=last).why()[0])

@@ -212,8 +212,18 @@ def test_own_key_that_equals_the_task_key_keeps_its_limit():
     assert len(start()) == 2
 
 
+def test_bare_task_name_is_refused_unless_jobs_have_that_key():
+    name = add.options.name
+    with pytest.raises(ValueError, match=f"write 'task:{name}'"):
+        limits.pause(name)
+    with pytest.raises(ValueError, match=f"write 'task:{name}'"):
+        limits.override(name, 2)
+    dispatch(concurrency=name)
+    assert limits.pause(name)
+
+
 def test_task_has_no_rate_to_override():
-    with pytest.raises(ValueError, match="no limit with per=60"):
+    with pytest.raises(ValueError, match="has no period"):
         limits.override(add, 5, per=60)
 
 

@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 from django.urls import reverse
 
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.monitoring import Limits
 from django_leasequeue.tasks import registry
 from django_leasequeue.views import HealthView
@@ -136,3 +136,13 @@ def test_admin_names_the_database_unless_jobs_stayed_behind(admin_client):
     add.dispatch(1, 2)
     Job.objects.update(queue="mail")
     assert get_row() == (0, "1")
+
+
+def test_pause_of_a_task_follows_its_queue():
+    code, _, _ = run("jobs", "limits", "--pause=task:send")
+    assert code == 2
+    assert LimitKey.objects.pause("task:send")
+    assert LimitKey.objects.using("other").paused().exists()
+    assert not LimitKey.objects.exists()
+    assert run("jobs", "limits", "--resume=task:send", "--database=other")[0] == 0
+    assert not LimitKey.objects.using("other").paused().exists()

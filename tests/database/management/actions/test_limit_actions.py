@@ -95,7 +95,7 @@ def test_override_states_its_consequences_and_reset_ends_it(limits):
         ("--override api 5", "several limits"),
         ("--override api 5 --per=60", "no limit with per=60"),
         ("--override api many", "whole number"),
-        ("--override api 0", "pause the key"),
+        ("--override api 0 --per=1d", "pause the key"),
         ("--pause api --per=0", "--pause does not accept --per"),
         ("--until 1h", "The list does not accept --until"),
         ("--pause api --until 2001-01-01", "has passed"),
@@ -114,7 +114,8 @@ def test_unknown_key_gets_a_warning(limits):
     assert limits("--pause=task:removed").err == ""
     for arguments in ("--pause=apo", "--resume=task:x", "--override apo 2"):
         assert "Check the spelling" in limits(*arguments.split()).err
-    assert f"write “task:{add.name}”" in limits("--pause", add.name).err
+    with pytest.raises(CommandError, match=f"write 'task:{add.name}'"):
+        limits("--pause", add.name)
 
 
 def test_live_worker_of_an_earlier_release_gets_a_warning(limits):
