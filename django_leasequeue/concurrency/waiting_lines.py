@@ -283,11 +283,7 @@ class LockedWaitingLines:
                     and line.pk not in awaited.shared_limit_ids
                 )
             keeps_turn = (
-                had_entry
-                and was_overtaken
-                and is_first_to_join
-                and line is not awaited
-                and not awaited.paused_until
+                had_entry and was_overtaken and is_first_to_join and line is not awaited
             ) and all(
                 entry[:3] >= (rank, due, job.id)
                 for entry in self._get_first_entries(awaited, job.queue).values()

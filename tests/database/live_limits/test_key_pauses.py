@@ -170,7 +170,7 @@ def test_eager_mode_ignores_pauses(settings):
 
 def test_run_jobs_finds_a_job_behind_a_paused_backlog():
     limits.pause("k")
-    dispatch(1000, concurrency="k")
+    dispatch(1500, concurrency="k")
     assert dispatch(1) == [ran.job.pk for ran in run_jobs()]
 
 
