@@ -37,10 +37,6 @@ _MAX_JOBS_TO_READ = 1000
 _PERIOD_TOLERANCE = 0.001
 
 
-class UnknownPeriodError(ValueError):
-    """Raised if a key is known to have limits, but none with the given period."""
-
-
 def choose_period(
     rows: QuerySet[Job], key: str, per: Duration | None, *, warn: bool = True
 ) -> float | None:
@@ -52,14 +48,15 @@ def choose_period(
     """
     known = find_known_periods(rows, key)
     if per is not None:
+        seconds = to_seconds(per, label="per")
         try:
-            return match_period(key, per, known)
-        except UnknownPeriodError:
+            return match_period(key, seconds, known)
+        except ValueError:
             # A function's limits are unknown until a job has them.
             if not (warn and any(task.computed_limit_options for task in _get_tasks())):
                 raise
         warn_at_caller("No recent job has this key with that period. Check `per`.")
-        return match_period(key, per, ())
+        return seconds or None
     if not known:
         overrides = limit_keys_queryset(rows).filter(key=key, limit__isnull=False)
         known = set(overrides.values_list("per", flat=True))
@@ -84,7 +81,7 @@ def match_period(
         return seconds or None
     nearest = min(known, key=lambda period: abs((period or 0) - seconds))
     if not isclose(nearest or 0, seconds, rel_tol=_PERIOD_TOLERANCE):
-        raise UnknownPeriodError(
+        raise ValueError(
             f"The key {key!r} has no limit with per={seconds:g}. "
             f"Use {_describe(known)}."
         )
