@@ -103,6 +103,8 @@ TESTS_SINCE_0_2_0 = {
 DESELECTED_SINCE_0_3_0 = [
     "manual/reference/test_backend.py::test_all_options_are_documented",
     "manual/reference/test_schedules.py::test_options_table_lists_all_options",
+    "manual/reference/test_monitoring.py::test_documented_problems_and_warnings_are_complete",
+    "manual/reference/test_troubleshooting.py::test_documented_causes_are_complete",
     # These test only the harness.
     "manual/test_guesses.py",
     "manual/test_pages.py",
@@ -220,6 +222,8 @@ RELEASES = [
         deselected=[
             "manual/test_backend.py::test_all_options_are_documented",
             "manual/test_schedules.py::test_options_table_lists_all_options",
+            "manual/test_monitoring.py::test_documented_problems_and_warnings_are_complete",
+            "manual/test_troubleshooting.py::test_documented_causes_are_complete",
             # These test only the harness.
             "manual/test_pages.py",
         ],
@@ -256,6 +260,8 @@ RELEASES = [
         deselected=[
             "manual/test_backend.py::test_all_options_are_documented",
             "manual/test_schedules.py::test_options_table_lists_all_options",
+            "manual/test_monitoring.py::test_documented_problems_and_warnings_are_complete",
+            "manual/test_troubleshooting.py::test_documented_causes_are_complete",
             # These test only the harness.
             "manual/test_pages.py",
         ],
