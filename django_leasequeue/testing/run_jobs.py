@@ -219,12 +219,13 @@ class InlineWorker:
                 expiry_check_delay := expiry.seconds_until_next_check(self._jobs)
             ) is not None:
                 delays.append(expiry_check_delay)
+            wait = timedelta(seconds=max(min(delays, default=0), 0))
+            time_left = max_offset - clock.ahead
+            if not delays or not time_left or wait > time_left:
+                return None
             # Add 2 ms, since a database with millisecond precision may see a job as due
             # slightly late.
-            wait = timedelta(seconds=max(min(delays, default=0), 0) + 0.002)
-            if not delays or clock.ahead + wait > max_offset:
-                return None
-            clock.move(wait)
+            clock.move(min(wait + timedelta(milliseconds=2), time_left))
 
     def claim(self, pk: int) -> ClaimedJob:
         """Claim and return the pending job with this primary key."""
