@@ -63,18 +63,33 @@ def estimate_start(
     def get_start(pk: int) -> datetime:
         _, limit, per, cost = rates[pk]
         assert per is not None
-        # A job that costs more than the limit in force starts alone.
-        costs = [min(other, limit) for other in ahead[pk]]
-        # Equal costs may leave a part of the limit unused in every period.
-        usable = limit - limit % gcd(cost, *costs)
-        periods, rest = divmod(sum(costs) + cost - 1, usable)
-        window = RateWindow(starts.get(pk, []), per, datetime_to_micros(since))
-        at = window.get_next_start_time(limit - rest) + round(periods * per * 1e6)
-        return micros_to_datetime(min(at, _LATEST_MICROS))
+        costs = Counter([*ahead[pk], cost])
+        return estimate_last_start(starts.get(pk, []), limit, per, costs, since)
 
     at, pk = max((get_start(pk), pk) for pk in rates)
     data = {**rates[pk].to_json(), "ahead": len(ahead[pk]), "more": more, "at": at}
     return data if data["ahead"] and at > since else None
+
+
+def estimate_last_start(
+    starts: list[list[int]],
+    limit: int,
+    per: float,
+    costs: Counter[int],
+    since: datetime,
+) -> datetime:
+    """Return the earliest time at which a rate can have started all of some jobs.
+
+    `starts` is the rate's stored window, and `costs` counts the jobs by their cost.
+    """
+    # A job that costs more than the limit in force starts alone.
+    total = sum(min(cost, limit) * count for cost, count in costs.items())
+    # Equal costs may leave a part of the limit unused in every period.
+    usable = limit - limit % gcd(*(min(cost, limit) for cost in costs))
+    periods, rest = divmod(total - 1, usable)
+    window = RateWindow(starts, per, datetime_to_micros(since))
+    at = window.get_next_start_time(limit - rest) + round(periods * per * 1e6)
+    return micros_to_datetime(min(at, _LATEST_MICROS))
 
 
 def _find_jobs_ahead(

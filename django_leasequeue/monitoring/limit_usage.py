@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from math import gcd
 from typing import Any, NamedTuple
 
 from django.db.models import ExpressionWrapper, F, QuerySet, TextField
@@ -20,6 +19,7 @@ from django_leasequeue.concurrency import (
     parse_limits,
     slots,
 )
+from django_leasequeue.concurrency.backlog import estimate_last_start
 from django_leasequeue.concurrency.limit_keys import (
     FOREVER,
     IS_ACTIVE,
@@ -34,7 +34,6 @@ from django_leasequeue.concurrency.window import (
     MICROS_PER_SECOND,
     RateWindow,
     datetime_to_micros,
-    micros_to_datetime,
 )
 from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.fields import decode_json_column
@@ -298,15 +297,8 @@ def _group_by_limits(rows: Iterable[Any]) -> Iterator[tuple[list[Limit], int]]:
 def _estimate_last_start(
     rate: LimitUsage, starts: list[list[int]], now: datetime
 ) -> datetime | None:
-    """Return the earliest time at which a rate can have started all its waiting jobs."""
+    """Return when a rate will start its last waiting job, or None if that is unknown."""
     since = (rate.pause and rate.pause.paused_until) or now
     if not (rate.costs and rate.limit and rate.per) or since == FOREVER:
         return None
-    costs = [(min(cost, rate.limit), count) for cost, count in rate.costs.items()]
-    # Equal costs may leave a part of the limit unused in every period.
-    usable = rate.limit - rate.limit % gcd(*(cost for cost, _ in costs))
-    periods, rest = divmod(sum(cost * count for cost, count in costs) - 1, usable)
-    window = RateWindow(starts, rate.per, datetime_to_micros(since))
-    at = window.get_next_start_time(rate.limit - rest)
-    at += round(periods * rate.per * MICROS_PER_SECOND)
-    return micros_to_datetime(min(at, datetime_to_micros(FOREVER)))
+    return estimate_last_start(starts, rate.limit, rate.per, rate.costs, since)
