@@ -1,11 +1,10 @@
 """The LimitKey model. Only keys and tasks that are paused or overridden need a row."""
 
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, ClassVar, Self
 
 from asgiref.sync import sync_to_async
-from django.core.exceptions import SynchronousOnlyOperation
-from django.db import models, router
+from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
@@ -15,6 +14,7 @@ from django_leasequeue.live_limits import changes
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 from django_leasequeue.models.job import Job
+from django_leasequeue.models.queue import get_current_time
 from django_leasequeue.tasks.job_spec import TaskLike
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 from django_leasequeue.utils.bidi import escape_bidi_controls
@@ -209,11 +209,7 @@ class LimitKey(models.Model):
         """Whether the row has a pause. The clock is read as for `Queue.is_paused`."""
         if self.resumes_at is None:
             return self.paused_until is not None
-        try:
-            now = db.database_now(self._state.db or router.db_for_write(LimitKey))
-        except SynchronousOnlyOperation:
-            now = datetime.now(UTC)
-        return now < self.resumes_at
+        return get_current_time(self) < self.resumes_at
 
     @property
     def resumes_at(self) -> datetime | None:

@@ -140,17 +140,23 @@ class Queue(models.Model):
         """
         if self.resumes_at is None:
             return self.paused_at is not None
-        try:
-            now = db.database_now(self._state.db or router.db_for_write(Queue))
-        except SynchronousOnlyOperation:
-            now = datetime.now(UTC)
-        return now < self.resumes_at
+        return get_current_time(self) < self.resumes_at
 
     @property
     def resumes_at(self) -> datetime | None:
         """When the pause ends by itself, or None if the queue has no timed pause."""
         is_current = self.paused_at is not None and self.resumed_at is None
         return self.paused_until if is_current else None
+
+
+def get_current_time(instance: models.Model) -> datetime:
+    """Return the time of the instance's database, or in async code the local time."""
+    try:
+        return db.database_now(
+            instance._state.db or router.db_for_write(type(instance))
+        )
+    except SynchronousOnlyOperation:
+        return datetime.now(UTC)
 
 
 def read_queue_rows(rows: models.QuerySet[Queue]) -> list[Any]:

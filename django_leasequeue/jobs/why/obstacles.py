@@ -21,7 +21,13 @@ from django_leasequeue import db
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.jobs.why.paused_keys import has_paused_key
 from django_leasequeue.queues.queue_pauses import in_paused_queues
-from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status, StepKind
+from django_leasequeue.states import (
+    NO_DEPENDENCY_STATES,
+    NOT_BLOCKED_STATES,
+    Blocked,
+    Status,
+    StepKind,
+)
 from django_leasequeue.steps.reports import current_wait_expression
 
 if TYPE_CHECKING:
@@ -54,7 +60,7 @@ class PendingState(TextChoices):
 
     # The job is due and is only waiting for a worker.
     READY = "ready", _("Ready")
-    # The job would be ready but its queue is paused, or it is due and its task or key is.
+    # The job is due, and its task or key is paused, or only its paused queue holds it back.
     PAUSED = "paused", _("Paused")
     # The job's first attempt isn't due yet.
     SCHEDULED = "scheduled", _("Scheduled")
@@ -75,12 +81,6 @@ _OBSTACLE_BY_BLOCKED_COLUMN_VALUE: dict[int, Obstacle] = {
     Blocked.AWAITS_GROUP_WITH_LIMITS: Obstacle.AWAITS_GROUP,
     Blocked.AWAITS_JOBS: Obstacle.AWAITS_PREDECESSORS,
 }
-# The values of `blocked` with which a job can wait for a paused key.
-_PAUSABLE_STATES = (
-    *NOT_BLOCKED_STATES,
-    Blocked.AWAITS_SLOT,
-    Blocked.AWAITS_TURN_IN_LINE,
-)
 _BLOCKED_STATE_OBSTACLES = frozenset(
     {*_OBSTACLE_BY_BLOCKED_COLUMN_VALUE.values(), Obstacle.UNKNOWN}
 )
@@ -123,7 +123,7 @@ def get_pending_state(
     """
     if job.status != Status.PENDING:
         return None
-    if paused_key and job.blocked in _PAUSABLE_STATES and job.run_at <= now:
+    if paused_key and job.blocked in NO_DEPENDENCY_STATES and job.run_at <= now:
         return PendingState.PAUSED
     obstacles = get_obstacles(job, now, paused_queues)
     if _BLOCKED_STATE_OBSTACLES.intersection(obstacles):
@@ -150,7 +150,9 @@ def get_filter_for_pending_state(state: str) -> Q:
     if state == PendingState.BLOCKED:
         # List the values instead of negating NOT_BLOCKED_STATES, so that an index can be used.
         blocked = pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_COLUMN_VALUE))
-        return blocked & ~(Q(blocked__in=_PAUSABLE_STATES) & is_due & has_paused_key())
+        return blocked & ~(
+            Q(blocked__in=NO_DEPENDENCY_STATES) & is_due & has_paused_key()
+        )
     not_blocked = Q(blocked__in=NOT_BLOCKED_STATES)
     if state in (PendingState.READY, PendingState.PAUSED):
         # A subquery is evaluated in the database of the queryset that it filters.
@@ -158,7 +160,7 @@ def get_filter_for_pending_state(state: str) -> Q:
         paused = in_paused_queues(queues)
         if state == PendingState.READY:
             return pending & not_blocked & is_due & ~paused & ~has_paused_key()
-        due = pending & Q(blocked__in=_PAUSABLE_STATES) & is_due
+        due = pending & Q(blocked__in=NO_DEPENDENCY_STATES) & is_due
         return due & ((not_blocked & paused) | has_paused_key())
     wait_kind = current_wait_expression("kind")
     if state in (PendingState.SLEEPING, PendingState.AWAITS_SIGNAL):
