@@ -31,7 +31,7 @@ IS_ACTIVE = IS_PAUSED | Q(limit__isnull=False)
 
 TASK_KEY_PREFIX = "task:"
 # The limit with which a claim attaches a task's key to a job (live_limits/task_keys.py).
-# No task reaches it, and its odd value tells the key from one of the job's own.
+# No task reaches it, and its unusual value distinguishes the key from the job's own keys.
 ATTACHED_KEY_LIMIT = 2_147_483_629
 
 

@@ -27,8 +27,8 @@ from django_leasequeue.live_limits import periods
 from django_leasequeue.live_limits.task_keys import get_task_names
 from django_leasequeue.queues.queue_pauses import (
     RETRY_SECONDS,
+    clean_pause_end,
     clean_text,
-    get_pause_end,
 )
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
@@ -105,7 +105,7 @@ def pause(
         "paused_by": clean_text(table, "paused_by", by, argument="by"),
         "reason": clean_text(table, "reason", reason, argument="reason"),
     }
-    end = FOREVER if until is None else get_pause_end(until, rows.db)
+    end = FOREVER if until is None else clean_pause_end(until, rows.db)
     if end is None:
         return False
     values = {
@@ -121,7 +121,10 @@ def pause(
     }
     ends_sooner = Q(paused_until__isnull=True) | Q(paused_until__lt=end)
     update = partial(_update, rows, name, None, ends_sooner, values, by)
-    return update() or (_create_row(rows, name, None, task) and update())
+    if update():
+        return True
+    _create_row(rows, name, None, task)
+    return update()
 
 
 def resume(rows: QuerySet[Job], key: object, by: str) -> bool:
@@ -142,10 +145,8 @@ def override(
     reason: str,
 ) -> bool:
     """Replace one limit of the key. Return False if it already had this override."""
-    table, ((name, task), *aliases) = (
-        limit_keys_queryset(rows),
-        resolve_key(key).items(),
-    )
+    table = limit_keys_queryset(rows)
+    (name, task), *aliases = resolve_key(key).items()
     if type(limit) is int and limit == 0:
         raise ValueError(
             "The limit must be at least 1. To start no job, pause the key."
@@ -162,8 +163,10 @@ def override(
     }
     period = choose_period(rows, key, per)
     update = partial(_update, rows, name, period, ~Q(limit=limit), values, by)
-    is_changed = update() or (_create_row(rows, name, period, task) and update())
-    # An override from before the task was renamed would still apply.
+    if not (is_changed := update()):
+        _create_row(rows, name, period, task)
+        is_changed = update()
+    # An override under a former name of the task would still apply, so reset it.
     return any([is_changed, *(_reset(rows, alias, None, by) for alias, _ in aliases)])
 
 
@@ -212,7 +215,7 @@ def _update(
     return bool(is_updated)
 
 
-def _create_row(rows: QuerySet[Job], key: str, per: float | None, task: str) -> bool:
+def _create_row(rows: QuerySet[Job], key: str, per: float | None, task: str) -> None:
     """Create a limit's row, unless it exists. Another process may be doing the same."""
     table = limit_keys_queryset(rows)
     row = table.model(
@@ -223,7 +226,7 @@ def _create_row(rows: QuerySet[Job], key: str, per: float | None, task: str) -> 
         changed_at=db.DatabaseNow(),
     )
     create = partial(table.bulk_create, [row], ignore_conflicts=True)
-    return bool(db.retry_transient(rows.db, RETRY_SECONDS, create))
+    db.retry_transient(rows.db, RETRY_SECONDS, create)
 
 
 def prune_ended_changes(rows: QuerySet[Job]) -> int:

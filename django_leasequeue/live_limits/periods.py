@@ -40,11 +40,11 @@ _PERIOD_TOLERANCE = 0.001
 def choose_period(
     rows: QuerySet[Job], key: str, per: Duration | None, *, warn: bool = True
 ) -> float | None:
-    """Return the period of the limit to override. Raise ValueError if there is a doubt.
+    """Return the period of the limit to override. Raise ValueError if it is ambiguous.
 
     `per` is the caller's argument: None to leave it open, or 0 for the concurrency key.
-    Without `warn`, the caller must report an unknown key, and an unknown period always
-    raises.
+    With `warn=False`, an unknown key causes no warning, and a period that a known key lacks
+    always raises ValueError.
     """
     known = find_known_periods(rows, key)
     if per is not None:
@@ -128,7 +128,7 @@ def _iter_declared_periods(key: str) -> Iterator[float | None]:
 def _can_produce(template: str, key: str) -> bool:
     """Return whether a task's key, such as "tenant:{id}", can be formatted to `key`.
 
-    An argument is assumed to have no colon, and a template without fixed text says nothing.
+    An argument is assumed to have no colon, and a template without fixed text matches no key.
     """
     parts = list(Formatter().parse(template))
     pattern = "".join(

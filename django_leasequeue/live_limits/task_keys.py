@@ -1,4 +1,4 @@
-"""Make the jobs of a paused or throttled task obey the task's key.
+"""Make the jobs of a paused or overridden task obey the task's key.
 
 A claim that meets such a job *attaches* the key "task:NAME" to it, as its last
 concurrency key. The job then waits like any other, outside the index that claims read.
@@ -93,9 +93,10 @@ class TaskKeyAttacher:
         return updated
 
     def wake_jobs_behind(self) -> None:
-        """Wake more jobs of the keys whose front belonged to such a task. Call after the commit.
+        """Wake more jobs of each key whose woken job has now got a task's key.
 
-        Otherwise the task's backlog would make way for other tasks one job per claim.
+        Otherwise each claim would move only one job of the task's backlog out of the way
+        of other tasks. Call this after the commit.
         """
         counts = dict.fromkeys(self._awaited_keys, line_entries.MAX_WOKEN_JOBS)
         slots.wake_waiting_jobs(self._rows, counts)

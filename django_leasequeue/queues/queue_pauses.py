@@ -97,7 +97,7 @@ def pause(
     }
     ends_sooner = _IS_TIMED
     if until is not None:
-        if (end := get_pause_end(until, rows.db)) is None:
+        if (end := clean_pause_end(until, rows.db)) is None:
             return False
         ends_sooner &= Q(paused_until__lt=end)
         since = Case(
@@ -158,7 +158,7 @@ def _update_queue_row(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
     return db.retry_transient(rows.db, RETRY_SECONDS, rows.update, **values) == 1
 
 
-def get_pause_end(until: datetime | Duration, using: str) -> datetime | None:
+def clean_pause_end(until: datetime | Duration, using: str) -> datetime | None:
     """Validate the end of a timed pause and return it, or None if it has passed."""
     until = clean_end_time(until, label="until")
     now = db.database_now(using)

@@ -1,7 +1,7 @@
 """Tell which pauses and overrides of keys and tasks apply to a job.
 
 A job's row doesn't show a pause: the job is blocked like any job that waits for a limit, or still
-unblocked if no claim has met it yet.
+unblocked if no worker has tried to claim it yet.
 """
 
 from __future__ import annotations

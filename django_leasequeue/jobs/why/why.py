@@ -502,7 +502,7 @@ def _explain_exhausted_limits(
     for rate, next_start in line_rows.get_exhausted_rate_limits(
         diagnostics.rows, limits
     ).items():
-        # `limits` has a cost that exceeds an override cut to fit.
+        # Show the job's real cost, which `limits` may have lowered to an override.
         rate = rate._replace(cost=costs[rate.waiting_line_id])
         sentence = ngettext(
             "It is waiting for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s "
