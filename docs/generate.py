@@ -100,7 +100,8 @@ def get_parser(command: str) -> argparse.ArgumentParser:
 
 def format_argument(action: argparse.Action) -> str:
     """Return how an argument is written. argparse's own format varies between Pythons."""
-    value = str(action.metavar or action.dest.upper())
+    metavar = action.metavar or action.dest.upper()
+    value = " ".join(metavar) if isinstance(metavar, tuple) else metavar
     if action.choices:
         value = "{" + ",".join(action.choices) + "}"
     if action.nargs == "?":
