@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from django_leasequeue import Concurrency, Dedup, Rate, Share
 from django_leasequeue.contrib.celery import registration
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.monitoring import tracing
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
@@ -414,3 +414,13 @@ def test_replacement_is_not_skipped_as_a_duplicate(celery_task):
     result = start.delay()
     run_all()
     assert result.result == 2
+
+
+def test_celery_task_can_be_paused_and_let_out_slowly():
+    for number in range(3):
+        add.delay(number, 1)
+    assert LimitKey.objects.pause(add)
+    assert claim() == []
+    LimitKey.objects.override(add, 2)
+    LimitKey.objects.resume(add)
+    assert len(claim()) == 2

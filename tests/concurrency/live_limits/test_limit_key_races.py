@@ -13,6 +13,7 @@ from django_leasequeue.live_limits.changes import prune_ended_changes
 from django_leasequeue.live_limits.wakeups import wake_jobs_of_changed_keys
 from django_leasequeue.models import Job, LimitKey, WaitingLine
 from django_leasequeue.states import Status
+from django_leasequeue.worker import run_job
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.interleavings import Actor, explore
 from tests.support.job_rows import ids, locked, row
@@ -140,3 +141,11 @@ def test_idle_worker_wakes_when_a_timed_pause_ends(key, worker_process):
     )
     eventually(lambda: row(pk)["status"] == Status.SUCCEEDED)
     assert row(pk)["last_attempted_at"] >= end
+
+
+def test_no_pause_stops_run_job():
+    [pk] = dispatch(concurrency="k")
+    limits.pause("k")
+    limits.pause(add)
+    assert start() == []
+    assert run_job(pk) == "succeeded"

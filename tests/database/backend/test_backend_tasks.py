@@ -16,7 +16,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.outcomes import Succeeded
 from tests.support.job_rows import claim
 from tests.support.tasks import django_tasks as tasks
@@ -452,3 +452,13 @@ def test_invalid_exception_class_path():
 def test_dispatch_of_a_django_task_keeps_djangos_rules():
     with pytest.raises(TypeError, match=r"of type UUID: use str\(value\)"):
         Job.objects.dispatch(tasks.take_all, [uuid.uuid4()])
+
+
+def test_task_can_be_paused_and_let_out_slowly():
+    for _ in range(3):
+        tasks.take_all.enqueue()
+    assert LimitKey.objects.pause(tasks.take_all)
+    assert claim() == []
+    LimitKey.objects.override(tasks.take_all, 2)
+    LimitKey.objects.resume(tasks.take_all)
+    assert len(claim()) == 2
