@@ -8,7 +8,7 @@ from tests.tasks import add
 
 
 @pytest.mark.django_db(transaction=True)
-def test_weight_is_the_number_of_starts_in_a_round():
+def test_weight_is_the_number_of_starts_in_a_cycle():
     for _ in range(6):
         add.using(share=Share("seller:1", weight=3)).dispatch("A", "")
     for _ in range(2):
