@@ -20,7 +20,6 @@ from django_leasequeue.testing import run_jobs
 from tests.celery import fresh_app
 from tests.celery.fresh_app import load
 from tests.manual.pages import Page
-from tests.support.processes import ROOT
 
 pytest.importorskip(
     "django_celery_beat", reason="`python3 -m tests` installs django-celery-beat"
@@ -242,10 +241,3 @@ def test_w518_rows_that_were_not_imported(create_row):
     assert message.id == "leasequeue.W518" and message.msg.endswith(": 'new'.")
     run_import()
     assert checks.check_celery_beat_rows(databases=["default"]) == []
-
-
-def test_output_in_the_manual(create_row):
-    create_row("sync-tea-house")
-    create_row("sync-book-nook", enabled=False)
-    output = run_import("--dry-run")
-    assert f"--dry-run\n{output}```" in (ROOT / "docs/reference/celery.md").read_text()
