@@ -33,6 +33,7 @@ MAIL_TASK, STOCK_TASK, REPORT_TASK, STOCKTAKE_TASK, MONTHLY_REPORT_TASK = (
 )
 STOCK_GROUP, REPORT_GROUP = "month-end:stock", "month-end:reports"
 WORKERS = ["worker-1:812:k3f9", "worker-1:815:t0qz", "worker-2:640:b7ma"]
+THREADS = 4
 TRACEBACK = """\
 Traceback (most recent call last):
   File "/srv/shop/shop/tasks.py", line 46, in build_report
@@ -60,7 +61,11 @@ def create_rows():
         _build_failed_job(rng, seconds_ago, 210 + n)
         for n, seconds_ago in enumerate((5200, 3100, 1500))
     ]
-    jobs += [_build_running_job(rng, 40 - 9 * n, 213 + n) for n in range(4)]
+    # Every thread is busy, or a worker would have claimed the ready jobs.
+    jobs += [
+        _build_running_job(rng, 44 - n, 213 + n, worker)
+        for n, worker in enumerate(WORKERS * THREADS)
+    ]
     jobs += [_build_pending_job(rng, 30 - 3 * n, 7220 + n) for n in range(9)]
     jobs.append(_build_pending_job(rng, 240, 7300, delay=3600))
     jobs += _build_broken_workflow(rng, 2400)
@@ -82,10 +87,8 @@ def create_rows():
                 MONTHLY_REPORT_TASK,
             ],
             versions={"python": "3.13.1", "django": "6.1.3"},
-            threads=4,
-            busy_threads=sum(
-                job.worker == name and job.status == Status.RUNNING for job in jobs
-            ),
+            threads=THREADS,
+            busy_threads=THREADS,
             async_tasks=100,
             busy_async_tasks=0,
             started_at=started,
@@ -328,9 +331,11 @@ def _build_failed_job(rng, seconds_ago, number):
     )  # fmt: skip
 
 
-def _build_running_job(rng, seconds_ago, number):
+def _build_running_job(rng, seconds_ago, number, worker):
     task, queue = (STOCK_TASK, "default") if number % 2 else (REPORT_TASK, "default")
     values = _finished_run_fields(rng, seconds_ago - 1, 0) | {
+        "worker": worker,
+        "worker_ids": worker,
         "finished_at": None,
         "last_token": None,
         "status": Status.RUNNING,
