@@ -46,8 +46,11 @@ def test_spent_budget_is_seen_raised_and_reset(page):
     page.text = page.text.replace('"marketplace", 100', '"marketplace", 210')
     page.run("Stay within an API's limit")
     assert count_starts() == 0
+    own = publish_price.using(concurrency="import", delay=3600).dispatch(7).job
     change.run()
     assert count_starts() == 10
+    own.refresh_from_db()
+    assert own.concurrency_key == "import"
 
 
 def test_new_plan_reaches_the_waiting_jobs_of_one_seller(page):
