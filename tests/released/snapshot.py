@@ -23,6 +23,7 @@ MODULES = {
         "QueueAdmin",
         "ScheduleAdmin",
         "WorkerAdmin",
+        "register_pages",
     ],
     "django_leasequeue.backend": ["LeaseQueueBackend"],
     "django_leasequeue.backend.typed": ["task"],
