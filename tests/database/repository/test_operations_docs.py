@@ -20,7 +20,7 @@ from tests.support.factories import JobFactory
 from tests.support.processes import ROOT
 
 MONITORING_PAGE = (ROOT / "docs/reference/monitoring.md").read_text()
-URLS, _, TRACING = documents.blocks("python", MONITORING_PAGE)
+_, URLS, _, TRACING = documents.blocks("python", MONITORING_PAGE)
 JSON_LOG = """\
 LOGGING = {
     "version": 1,
