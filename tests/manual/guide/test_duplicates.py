@@ -1,6 +1,8 @@
 """Tests that the examples in docs/guide/duplicates.md behave as documented."""
 
+from django_leasequeue import Snooze
 from django_leasequeue.testing import moving_clock, run_jobs
+from tests.support.job_rows import temporary_task
 
 
 def test_finished_job_holds_its_id_for_a_minute(manual, mailoutbox):
@@ -21,3 +23,17 @@ def test_unfinished_job_holds_its_id_for_longer(manual):
     with moving_clock() as clock:
         clock.move(61)
         assert page.shop.tasks.send_receipt.dispatch(42).outcome == "skipped"
+
+
+def test_task_cannot_dispatch_itself_but_can_snooze(db):
+    outcomes = []
+
+    def poll():
+        outcomes.append(task.dispatch().outcome)
+        if len(outcomes) == 1:
+            raise Snooze(60)
+
+    with temporary_task(poll, name="poll", dedup="poll") as task, moving_clock():
+        task.dispatch()
+        assert [run.word for run in run_jobs(through=120)] == ["snoozed", "succeeded"]
+    assert outcomes == ["skipped", "skipped"]

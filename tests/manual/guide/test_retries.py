@@ -1,8 +1,11 @@
 """Run the example in docs/guide/retries.md, and check its table of exceptions."""
 
+from contextlib import suppress
+
 import pytest
 
 import django_leasequeue
+from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.backoff import Exponential
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support import documents
@@ -56,6 +59,16 @@ def test_exceptions_that_decide(page):
         ("failed", 1),
         ("cancelled", 0),
     ]
+
+
+@pytest.mark.parametrize("error", [Retry(), Snooze(1), Discard(), Cancel()])
+def test_except_exception_swallows_the_exceptions_that_decide(page, error):
+    def create_label(order_id):
+        with suppress(Exception):
+            raise error
+
+    page.shop.shipping.create_label.side_effect = create_label
+    assert run_once(page) == ("succeeded", 1)
 
 
 def test_order_is_marked_only_after_the_last_attempt(page):
