@@ -12,7 +12,7 @@ from django_leasequeue.worker.patches import event_loops, pools, programs, scope
 @contextmanager
 def install_patches() -> Iterator[None]:
     """Patch the process for the duration of the block. Blocks may nest or overlap."""
-    with scope.keep_patches():
+    with scope.KeepPatches():
         programs.install()
         event_loops.install()
         pools.install()
@@ -23,6 +23,6 @@ def install_patches() -> Iterator[None]:
 def install_patches_for_test() -> Iterator[None]:
     """Patch the process for the test helpers, which run jobs in the caller's thread."""
     # Nothing interrupts these jobs, so their programs need no marks.
-    with scope.keep_patches(), restore_connections_on_exit():
+    with scope.KeepPatches(), restore_connections_on_exit():
         event_loops.install()
         yield

@@ -1,28 +1,29 @@
 """Replace other libraries' functions, and restore them once no thread needs the patches."""
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import wraps
 from types import ModuleType
 from typing import Any
 
 _lock = threading.RLock()
-# The number of open keep_patches() blocks. A web process may run several workers at once.
+# The number of open KeepPatches blocks. A web process may run several workers at once.
 _block_count = 0
 _undo = ExitStack()
 _wrapped: set[tuple[Any, str]] = set()
 
 
-@contextmanager
-def keep_patches() -> Iterator[None]:
-    """Keep all patches in place until this block and those of other threads have ended."""
-    global _block_count
-    with _lock:
-        _block_count += 1
-    try:
-        yield
-    finally:
+class KeepPatches:
+    """Keeps all patches in place until this block and those of other threads have ended."""
+
+    def __enter__(self) -> None:
+        global _block_count
+        with _lock:
+            _block_count += 1
+
+    def __exit__(self, *_: object) -> None:
+        global _block_count
         with _lock:
             _block_count -= 1
             if not _block_count:

@@ -20,7 +20,7 @@ from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.interruption.programs import has_running_programs
 from django_leasequeue.worker.patches.programs import set_thread_owner
-from django_leasequeue.worker.patches.scope import keep_patches
+from django_leasequeue.worker.patches.scope import KeepPatches
 from django_leasequeue.worker.run import leftover_state
 from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.run.middleware import get_middleware_stack
@@ -53,7 +53,7 @@ class RunLifecycle:
         self.middleware = get_middleware_stack(job, context)
         self._logging = LoggingForJob(job)
         # A run that was abandoned at a shutdown outlives its worker.
-        self._patches = keep_patches()
+        self._patches = KeepPatches()
 
     def __enter__(self) -> None:
         """Begin the run, before job_started and the middleware."""

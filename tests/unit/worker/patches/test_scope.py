@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from django_leasequeue.worker.patches.install import install_patches
-from django_leasequeue.worker.patches.scope import keep_patches, wrap
+from django_leasequeue.worker.patches.scope import KeepPatches, wrap
 
 
 def shout(greet, *args):
@@ -23,7 +23,7 @@ def greeter():
 
 
 def test_patch_lasts_until_the_last_of_overlapping_blocks_ends(greeter):
-    original, first, second = greeter.greet, keep_patches(), keep_patches()
+    original, first, second = greeter.greet, KeepPatches(), KeepPatches()
     first.__enter__()
     wrap(greeter, "greet", shout)
     with second:
@@ -34,7 +34,7 @@ def test_patch_lasts_until_the_last_of_overlapping_blocks_ends(greeter):
 
 def test_function_is_wrapped_once_in_each_block(greeter):
     for _ in range(2):
-        with keep_patches():
+        with KeepPatches():
             for _ in range(2):
                 wrap(greeter, "greet", lambda greet, self: f"{greet(self)}!")
             assert greeter().greet() == "hello!"
@@ -48,14 +48,14 @@ def test_nothing_is_wrapped_outside_a_block(greeter):
 
 def test_inherited_method_is_restored_after_an_error(greeter):
     instance = greeter()
-    with pytest.raises(KeyError), keep_patches():
+    with pytest.raises(KeyError), KeepPatches():
         wrap(instance, "greet", shout)
         raise KeyError
     assert vars(instance) == {}
 
 
 def test_later_patch_of_another_library_survives_without_ours(greeter):
-    with keep_patches():
+    with KeepPatches():
         wrap(greeter, "greet", shout)
         ours = greeter.greet
         greeter.greet = lambda self: f"{ours(self)}!"
