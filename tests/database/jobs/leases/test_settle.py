@@ -294,6 +294,37 @@ def test_identical_outcomes_are_written_in_one_update(outcome):
     assert not Job.objects.running().exists()
 
 
+def test_sleeps_are_written_in_one_update_with_their_own_ends():
+    JobFactory.create_batch(200)
+    noon = dt.datetime(2099, 1, 1, 12, 0, 0, 123456, tzinfo=dt.UTC)
+    ends = {job: noon + n * MINUTE for n, job in enumerate(claim(limit=200))}
+    with capture_statements() as sent:
+        Job.objects.settle([(job, Snoozed(MINUTE, end)) for job, end in ends.items()])
+    changes = [sql for sql in sent if sql.startswith("UPDATE") and "last_token" in sql]
+    assert (len(ends), len(changes)) == (200, 1)
+    stored = dict(Job.objects.pending().values_list("pk", "run_at"))
+    assert stored == {job.id: end for job, end in ends.items()}
+
+
+@pytest.mark.parametrize(
+    "request_columns",
+    [{"rerun": True}, {"cancel_requested_at": DatabaseNow()}, {"superseded_by": 99}],
+    ids=lambda columns: next(iter(columns)),
+)
+def test_request_ends_only_its_own_sleep(request_columns):
+    JobFactory.create_batch(3)
+    requested, sleeping, snoozed = claim()
+    Job.objects.filter(pk=requested.id).update(**request_columns)
+    end = dt.datetime(2099, 1, 1, tzinfo=dt.UTC)
+    sleep = Snoozed(MINUTE, end)
+    Job.objects.settle(
+        [(requested, sleep), (sleeping, sleep), (snoozed, Snoozed(MINUTE))]
+    )
+    now = db.database_now("default")
+    assert row(requested)["run_at"] <= now < row(snoozed)["run_at"] <= now + MINUTE
+    assert row(sleeping)["run_at"] == end
+
+
 @pytest.mark.parametrize("length", [10_000, 900_000])
 def test_large_results(length):
     """A result within the size limit is stored without truncation."""
