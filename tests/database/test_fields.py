@@ -23,9 +23,11 @@ from django.utils import timezone
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.db.timestamps import parse_db_datetime, preserve_fold
 from django_leasequeue.fields import BrokenJSON, UTCDateTimeField
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import RetryLater
 from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.steps.open_steps import advance_sleep
+from django_leasequeue.steps.records import read_records
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, new_connection
 from tests.support.job_rows import claim
@@ -304,6 +306,29 @@ def test_min_and_max_datetimes(far_zone, settings, use_tz):
         assert timezone.localtime(at, dt.timezone(dt.timedelta(minutes=1) - DAY))
     assert list(Job.objects.aggregate(Min("run_at"), Max("run_at")).values()) == read
     assert [claimed.id for claimed in claim()] == [made[0].pk]
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_run_reads_sleeps_until_min_and_max_datetimes(far_zone, settings, use_tz):
+    settings.USE_TZ = use_tz
+    _set_connection_time_zone(far_zone.key if use_tz else None)
+    JobFactory()
+    [job] = claim()
+    for number, end in enumerate(EXTREME_DATETIMES):
+        assert advance_sleep(Job.objects.all(), job, f"sleep:{number}", end)
+    read = [record.wake_at for record in read_records(Job.objects.all(), job, "")]
+    assert read == [EXTREME_DATETIMES[0] + DAY, EXTREME_DATETIMES[1] - DAY]
+
+
+def test_run_reads_the_times_of_its_steps(zone):
+    JobFactory()
+    [job] = claim()
+    for number, at in enumerate(INSTANTS):
+        assert advance_sleep(Job.objects.all(), job, f"sleep:{number}", at)
+    Step.objects.update(signalled_at=F("wake_at"), ended_at=F("wake_at"))
+    records = read_records(Job.objects.all(), job, "")
+    read = [(each.wake_at, each.signalled_at, each.ended_at) for each in records]
+    assert read == [(at, at, at) for at in INSTANTS]
 
 
 def test_naive_min_and_max_datetimes(far_zone, settings):
