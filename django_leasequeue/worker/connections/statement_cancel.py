@@ -19,7 +19,7 @@ import contextlib
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
@@ -64,10 +64,7 @@ _BEFORE_SNAPSHOT_RE = re.compile(
 
 
 class _ThreadState(threading.local):
-    # A function that is called with each connection that this thread opens, so that its
-    # statements can be cancelled. None outside track_connections().
-    register_connection: Callable[[Any], None] | None = None
-    # The object that this function belongs to.
+    # The canceller that tracks this thread's connections. None outside track_connections().
     canceller: "StatementCanceller | None" = None
 
 
@@ -75,8 +72,8 @@ _thread_state = _ThreadState()
 
 
 def _register_new_connection(connection: Any, **_: Any) -> None:
-    if _thread_state.register_connection is not None:
-        _thread_state.register_connection(connection)
+    if _thread_state.canceller is not None:
+        _thread_state.canceller.register_connection(connection)
 
 
 @cache
@@ -100,7 +97,9 @@ class StatementCanceller:
     #: Whether to send only the task's own SQL: no query for a session's id, and no tags.
     is_passive = False
 
-    def __init__(self, on_session: Callable[[], None], may_query: bool = True) -> None:
+    def __init__(
+        self, on_session: Callable[[], None] = lambda: None, may_query: bool = True
+    ) -> None:
         self._on_new_session, self._may_query = on_session, may_query
         # The server-side session of each connection that the run has used.
         self._sessions: dict[Any, Session] = {}
@@ -108,9 +107,8 @@ class StatementCanceller:
         self._unidentified_connections: set[Any] = set()
         # The connections of each thread that is inside track_connections(), by thread id.
         self._connections_by_thread: dict[int, list[Any]] = {}
-        # Keeps cancel() from running at the same time as the cleanup in
-        # track_connections(). JobTimeout can't be raised in either place, so it can't
-        # leave this lock held.
+        # Keeps cancel() from running at the same time as stop_tracking(). JobTimeout
+        # can't be raised in either place, so it can't leave this lock held.
         self._lock = threading.Lock()
         self._is_cancel_in_progress = False
         # Once statements are rejected, the function that returns the exception to raise.
@@ -125,38 +123,37 @@ class StatementCanceller:
         # For each connection whose close() is patched, the function that restores the original.
         self._unpatch_close_callbacks: dict[Any, Callable[[], None]] = {}
 
-    @contextlib.contextmanager
-    def track_connections(self) -> Iterator[None]:
+    def track_connections(self) -> contextlib.AbstractContextManager[None]:
         """Make this thread's statements cancellable by cancel() for the duration of the block."""
-        if _thread_state.register_connection is not None:
-            # An enclosing block already tracks this thread, as when a task calls
-            # `context.step()` directly.
-            yield
-            return
+        return _ConnectionTracking(self)
+
+    def start_tracking(self) -> None:
+        """Track the connections that this thread has opened or will open."""
         _connect_receiver()
-        thread_connections = self._connections_by_thread[threading.get_ident()] = []
+        self._connections_by_thread[threading.get_ident()] = []
         _thread_state.canceller = self
-        _thread_state.register_connection = partial(
-            self._register_connection, thread_connections
-        )
         try:
             cached = get_cached_connections()
             for connection in cached or connections.all(initialized_only=True):
                 if connection.connection is not None:
-                    self._register_connection(thread_connections, connection)
-            yield
-        finally:
-            _thread_state.register_connection = _thread_state.canceller = None
-            with self._lock:
-                del self._connections_by_thread[threading.get_ident()]
-            for connection in thread_connections:
-                if connection in self._unpatch_close_callbacks:
-                    with StallDetectionPause():
-                        self._wait_for_cancel_request(connection)
-                    self._unpatch_close_callbacks.pop(connection)()
-                self._unidentified_connections.discard(connection)
-                with contextlib.suppress(ValueError):
-                    get_execute_wrappers(connection).remove(self._execute_wrapper)
+                    self.register_connection(connection)
+        except BaseException:
+            self.stop_tracking()
+            raise
+
+    def stop_tracking(self) -> None:
+        """Restore this thread's connections, once no cancel request can reach them."""
+        _thread_state.canceller = None
+        with self._lock:
+            thread_connections = self._connections_by_thread.pop(threading.get_ident())
+        for connection in thread_connections:
+            if connection in self._unpatch_close_callbacks:
+                with StallDetectionPause():
+                    self._wait_for_cancel_request(connection)
+                self._unpatch_close_callbacks.pop(connection)()
+            self._unidentified_connections.discard(connection)
+            with contextlib.suppress(ValueError):
+                get_execute_wrappers(connection).remove(self._execute_wrapper)
 
     @property
     def database_sessions(self) -> list[Session]:
@@ -229,9 +226,9 @@ class StatementCanceller:
             connection for connection in tracked if connection.connection is not None
         ]
 
-    def _register_connection(
-        self, thread_connections: list[Any], connection: Any
-    ) -> None:
+    def register_connection(self, connection: Any) -> None:
+        """Track a connection that this thread has opened."""
+        thread_connections = self._connections_by_thread[threading.get_ident()]
         if connection not in thread_connections:
             thread_connections.append(connection)
         if self._execute_wrapper not in get_execute_wrappers(connection):
@@ -353,6 +350,23 @@ class StatementCanceller:
     def _interrupt_task(self, interrupt: Callable[[], object]) -> None:
         interrupt()
         self.is_interrupt_delayed = False
+
+
+class _ConnectionTracking:
+    """The block of track_connections(). Every run enters one, and a generator would be slower."""
+
+    def __init__(self, canceller: StatementCanceller) -> None:
+        self._canceller = canceller
+
+    def __enter__(self) -> None:
+        # Blocks are nested when a task calls `context.step()` directly.
+        self._is_outermost = _thread_state.canceller is None
+        if self._is_outermost:
+            self._canceller.start_tracking()
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_outermost:
+            self._canceller.stop_tracking()
 
 
 def _unpatch_connection_close(connection: Any, original_close: Any) -> None:

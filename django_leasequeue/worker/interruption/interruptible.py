@@ -30,9 +30,7 @@ class InterruptibleBlock(BlockInterrupter):
         self, on_interrupt: Callable[[], None], canceller: StatementCanceller | None
     ) -> None:
         super().__init__(on_interrupt)
-        self._statement_canceller = canceller or StatementCanceller(
-            lambda: None, may_query=False
-        )
+        self._statement_canceller = canceller or StatementCanceller(may_query=False)
         self._statement_canceller.is_passive = False
         self._connection_tracking: AbstractContextManager[None] | None = None
         self._unsent_errors: deque[BaseException] = deque()

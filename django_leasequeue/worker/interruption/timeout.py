@@ -134,8 +134,10 @@ class RunTimeLimit:
         self._interrupter: ThreadInterrupter | CoroutineInterrupter | None = None
         self._can_cancel_statements = deadlines is not None
         # Without a timeout, avoid the reference cycle, which is slow to garbage collect.
-        self._statement_canceller = StatementCanceller(
-            (lambda: None) if seconds is None else self._on_database_session_opened
+        self._statement_canceller = (
+            StatementCanceller()
+            if seconds is None
+            else StatementCanceller(self._on_database_session_opened)
         )
         self._statement_canceller.is_passive = seconds is None
         self._has_cancelled_statements = self._has_run_ended = False
