@@ -349,7 +349,7 @@ def test_tile_and_chart_say_which_failures_they_count(admin_client):
     table, _, charts = strip_tags(html).partition("Throughput")
     assert "Failed in the last hour, and not retried or deleted since" in table
     note, found, _ = charts.partition("0 succeeded, 5 failed")
-    assert found and "include failed jobs that were later retried or deleted" in note
+    assert found and "Retrying or deleting a job that has been counted" in note
 
 
 def test_data_of_the_screenshots_is_consistent():
