@@ -140,9 +140,9 @@ ACTION_SUBCOMMANDS = {
     "run-now": ActionSubcommand(
         wording.RUN_NOW,
         [Status.PENDING.value],
-        "Make delayed jobs and waiting retries due now. Paused queues, concurrency limits and "
-        "groups still apply, and a sleep or a wait for a signal doesn't end. Without ids, "
-        "filters select pending jobs.",
+        "Make delayed jobs and waiting retries due now. Pauses, limits and groups still "
+        "apply, and a sleep or a wait for a signal doesn't end. Without ids, filters select "
+        "pending jobs.",
     ),
     "change": ActionSubcommand(
         wording.CHANGE,
