@@ -356,16 +356,16 @@ class _ConnectionTracking:
     """The block of track_connections(). Every run enters one, and a generator would be slower."""
 
     def __init__(self, canceller: StatementCanceller) -> None:
-        self._canceller = canceller
+        self._canceller, self._has_started = canceller, False
 
     def __enter__(self) -> None:
         # Blocks are nested when a task calls `context.step()` directly.
-        self._is_outermost = _thread_state.canceller is None
-        if self._is_outermost:
+        if _thread_state.canceller is None:
             self._canceller.start_tracking()
+            self._has_started = True
 
     def __exit__(self, *_: object) -> None:
-        if self._is_outermost:
+        if self._has_started:
             self._canceller.stop_tracking()
 
 

@@ -303,6 +303,23 @@ def test_refuse_statements_also_applies_to_new_connections():
     assert Effect.objects.count() == 0
 
 
+def test_tracking_that_fails_to_start_leaves_nothing_behind():
+    Effect.objects.count()
+    wrappers = list(connection.execute_wrappers)
+    tracking = StatementCanceller().track_connections()
+    with (
+        mock.patch.object(statement_cancel, "identify_session", side_effect=Error),
+        pytest.raises(Error),
+    ):
+        tracking.__enter__()
+    assert connection.execute_wrappers == wrappers
+    tracking.__exit__(None, None, None)  # InterruptibleBlock.close() always calls this.
+    canceller = StatementCanceller()
+    with canceller.track_connections(), pytest.raises(JobTimeout):
+        canceller.reject_new_statements()
+        Effect.objects.count()
+
+
 def test_transaction_is_rolled_back_even_if_the_task_catches_a_rejection():
     """ROLLBACK TO SAVEPOINT is rejected too, so a commit would keep half of the block."""
     canceller = StatementCanceller(lambda: None)
