@@ -48,12 +48,10 @@ def resolve_key(key: object) -> dict[str, str]:
 
     A task's own key comes first, followed by those of its aliases.
     """
-    if not isinstance(key, str):
-        if not (callable(key) or hasattr(key, "using")):
-            raise TypeError(
-                f"The key must be a str or a task, not {type(key).__name__}."
-            )
+    if callable(key) or hasattr(key, "using"):
         key = TASK_KEY_PREFIX + TaskNameField().to_python(key)
+    if not isinstance(key, str):
+        raise TypeError(f"The key must be a str or a task, not {type(key).__name__}.")
     name = key.removeprefix(TASK_KEY_PREFIX)
     if name in (key, ""):
         return {check_storable_string("key", key, MAX_KEY_LENGTH): ""}

@@ -41,7 +41,7 @@ def wake_jobs_of_changed_keys(rows: QuerySet[Job]) -> bool:
         # One backlog at a time, to keep the transaction short.
         has_detached = False
         for row in locked:
-            if row.task and row.per is None and not row.is_active:
+            if row.task and row.per is None and not row.is_active:  # pyright: ignore[reportAttributeAccessIssue]
                 has_detached = has_detached or detach_from_waiting_jobs(rows, row.key)
                 keys -= {row.key} if has_detached else set()
         if keys:
