@@ -1125,6 +1125,15 @@ class Model:
             takes_place = len(chosen) == limit or are_rivals
             if takes_place and _may_pass_by_turn(other, job):
                 return True
+            # An earlier job that was cancelled in a waiting line delays the jobs behind it
+            # by one claim. Meanwhile, a later job may take another of their limits.
+            if len(are_rivals) > 1 and any(
+                candidate.status == "cancelled"
+                and candidate.claim_order < job.claim_order
+                and shared_limits(candidate.limits)
+                for candidate in self.jobs.values()
+            ):
+                return True
             # A task's key may have moved either job into the other category.
             if (
                 takes_place
