@@ -71,6 +71,8 @@ class _ConcurrencyKeyState:
     # The key's rivals (see rivals.py), and the ids of those ahead of the job being checked.
     rivals: list[SortKey] = field(default_factory=list)
     rival_ids_ahead: set[int] = field(default_factory=set)
+    # The rivals for which this claim has blocked a job, and which still need their slots.
+    awaited_rival_ids: set[int] = field(default_factory=set)
 
     def get_limit(self, own_limit: int) -> int:
         """Return the limit in force for a job that was dispatched with `own_limit`."""
@@ -94,6 +96,7 @@ class _ConcurrencyKeyState:
     def assign_slot_to(self, job: db.ClaimedJobRow) -> None:
         """Count the job as running under this concurrency key."""
         self.woken_job_ids.discard(job.id)
+        self.awaited_rival_ids.discard(job.id)
         self.slot_holders.append((job.id, job.claims))
         self.needs_saving = True
 
@@ -310,9 +313,9 @@ class LimitEnforcer:
                 was_overtaken = holder is not None and holder > job.sort_key
                 lines.add_waiting_job(job, job_limits, blocking_limit, was_overtaken)
                 # Later jobs may have left the slots of its other keys to this job.
-                self._keys_without_free_slots.update(
-                    key.key for key in keys if key != blocking_limit
-                )
+                for name in (key.key for key in keys if key != blocking_limit):
+                    self._keys_without_free_slots.add(name)
+                    self._locked_slots_by_key[name].awaited_rival_ids.discard(job.id)
             elif blocking_limit is None and has_room:
                 lines.record_job_start(job, job_limits)
                 for key in keys:
@@ -361,6 +364,7 @@ class LimitEnforcer:
                 woken |= self._wake_earlier_waiting_jobs(job, key)
             if slots.has_no_free_slot_for(job, key.limit):
                 waiting.append(job)
+                slots.awaited_rival_ids |= slots.rival_ids_ahead
                 # The claim may leave a backlog of such jobs unread, with other jobs behind it.
                 self.has_blocked_or_woken_jobs |= slots.override is not None
                 # Saving lets the periodic check wake the job again at once. While the
@@ -395,8 +399,9 @@ class LimitEnforcer:
         request_wake_for_freed_slots(self._job_queryset, self._used_slots_by_key)
         if self._keys_without_free_slots:
             kept = {
-                key: len(self._locked_slots_by_key[key].rival_ids_ahead)
-                for key in self._keys_without_free_slots
+                key: len(slots.rival_ids_ahead | slots.awaited_rival_ids)
+                for key, slots in self._locked_slots_by_key.items()
+                if key in self._keys_without_free_slots
             }
             with ignore_database_errors():
                 wake_jobs_for_free_slots(self._job_queryset, kept.keys(), kept=kept)
@@ -486,7 +491,7 @@ class LimitEnforcer:
             head = sort_values.first()
             if head is None or claim_sort_key(*head[:3]) >= job.sort_key:
                 break
-            if job.limits is not None and slots.has_no_free_slot_for(job, head[3] or 1):
+            if slots.has_no_free_slot_for(job, head[3] or 1):
                 # Its smaller limit would block that job again, and the two jobs would
                 # wake each other in a tight loop.
                 slots.rival_ids_ahead.add(head[2])

@@ -316,6 +316,32 @@ def test_job_in_line_does_not_keep_waking_job_with_smaller_limit(dispatch):
     assert earlier in ids(claim())
 
 
+def test_job_does_not_keep_waking_job_with_smaller_limit(dispatch):
+    """The claim reads the key's row for the other queue, so it looks for waiting jobs again."""
+    dispatch(**A)
+    [running] = claim()
+    earlier = dispatch(**A, priority=1)
+    dispatch(concurrency=Concurrency("a", 2))
+    dispatch(**A, queue="other")
+    assert claim("other,default") == []
+    settle_with_retry(running)
+    assert earlier in ids(claim("default"))
+
+
+def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
+    """The claim checks the earlier job last, which has only the suspect ahead of it."""
+    dispatch(**A)
+    [running] = claim()
+    earlier = dispatch(**BOTH)
+    assert claim() == []
+    run_at = Job.objects.get(pk=earlier).run_at
+    later = dispatch(concurrency=Concurrency("a", 2), run_at=run_at)
+    crash(running)
+    assert claim() == []
+    settle_with_retry(*claim(alone=True))
+    assert later in ids(claim())
+
+
 @pytest.fixture
 def missed_wakeup(dispatch):
     """Leave a job waiting for the key "a", whose slot is free."""
