@@ -1125,11 +1125,13 @@ class Model:
             takes_place = len(chosen) == limit or are_rivals
             if takes_place and _may_pass_by_turn(other, job):
                 return True
-            # An earlier job that was cancelled in a waiting line delays the jobs behind it
-            # by one claim. Meanwhile, a later job may take another of their limits.
+            # A job that was cancelled in a waiting line delays the jobs behind it by one
+            # claim, in which a later job may take another of their limits. The model
+            # doesn't know the lines, so it allows that while the cancelled job exists.
             if len(are_rivals) > 1 and any(
-                candidate.status == "cancelled"
+                (candidate.status, candidate.queue) == ("cancelled", job.queue)
                 and candidate.claim_order < job.claim_order
+                and self._may_have_multiple_limits(candidate)
                 and shared_limits(candidate.limits)
                 for candidate in self.jobs.values()
             ):
