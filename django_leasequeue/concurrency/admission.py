@@ -68,6 +68,8 @@ class _ConcurrencyKeyState:
     # The ids of waiting jobs that this claim has unblocked, because they should run
     # before a job that it was about to start.
     woken_job_ids: set[int] = field(default_factory=set)
+    # The ids of the jobs with only this key that this claim has blocked.
+    blocked_job_ids: set[int] = field(default_factory=set)
     # The key's rivals (see rivals.py), and the ids of those ahead of the job being checked.
     rivals: list[SortKey] = field(default_factory=list)
     rival_ids_ahead: set[int] = field(default_factory=set)
@@ -364,6 +366,7 @@ class LimitEnforcer:
                 woken |= self._wake_earlier_waiting_jobs(job, key)
             if slots.has_no_free_slot_for(job, key.limit):
                 waiting.append(job)
+                slots.blocked_job_ids.add(job.id)
                 slots.awaited_rival_ids |= slots.rival_ids_ahead
                 # The claim may leave a backlog of such jobs unread, with other jobs behind it.
                 self.has_blocked_or_woken_jobs |= slots.override is not None
@@ -491,9 +494,11 @@ class LimitEnforcer:
             head = sort_values.first()
             if head is None or claim_sort_key(*head[:3]) >= job.sort_key:
                 break
-            if slots.has_no_free_slot_for(job, head[3] or 1):
+            may_loop = job.limits is not None or head[2] in slots.blocked_job_ids
+            if may_loop and slots.has_no_free_slot_for(job, head[3] or 1):
                 # Its smaller limit would block that job again, and the two jobs would
-                # wake each other in a tight loop.
+                # wake each other in a tight loop. Without that risk, it is woken anyway,
+                # so that the jobs behind it are counted too.
                 slots.rival_ids_ahead.add(head[2])
                 break
             if not wake_jobs(self._job_queryset, [head[2]], Blocked.AWAITS_SLOT):

@@ -328,6 +328,17 @@ def test_job_does_not_keep_waking_job_with_smaller_limit(dispatch):
     assert earlier in ids(claim("default"))
 
 
+def test_backlog_is_not_starved_by_jobs_with_a_raised_limit(dispatch):
+    backlog = [dispatch(**A) for _ in range(10)]
+    [running] = claim()
+    for pk in backlog[1:6]:
+        dispatch(concurrency=Concurrency("a", 3))
+        assert claim() == []
+        settle_with_retry(running)
+        [running] = claim()
+        assert running.id == pk
+
+
 def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
     """The claim checks the earlier job last, which has only the suspect ahead of it."""
     dispatch(**A)
