@@ -68,7 +68,7 @@ class _ConcurrencyKeyState:
     # The ids of waiting jobs that this claim has unblocked, because they should run
     # before a job that it was about to start.
     woken_job_ids: set[int] = field(default_factory=set)
-    # The ids of the jobs with only this key that this claim has blocked.
+    # The ids of the jobs that this claim has marked as Blocked.AWAITS_SLOT.
     blocked_job_ids: set[int] = field(default_factory=set)
     # The key's rivals (see rivals.py), and the ids of those ahead of the job being checked.
     rivals: list[SortKey] = field(default_factory=list)
@@ -496,9 +496,9 @@ class LimitEnforcer:
                 break
             may_loop = job.limits is not None or head[2] in slots.blocked_job_ids
             if may_loop and slots.has_no_free_slot_for(job, head[3] or 1):
-                # Its smaller limit would block that job again, and the two jobs would
-                # wake each other in a tight loop. Without that risk, it is woken anyway,
-                # so that the jobs behind it are counted too.
+                # The earlier job's smaller limit would block it again, and the two jobs
+                # would wake each other in a tight loop. If no loop is possible, such a
+                # job is woken, so that `job` can't overtake the backlog behind it.
                 slots.rival_ids_ahead.add(head[2])
                 break
             if not wake_jobs(self._job_queryset, [head[2]], Blocked.AWAITS_SLOT):

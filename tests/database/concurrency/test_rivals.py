@@ -317,7 +317,7 @@ def test_job_in_line_does_not_keep_waking_job_with_smaller_limit(dispatch):
 
 
 def test_job_does_not_keep_waking_job_with_smaller_limit(dispatch):
-    """The claim reads the key's row for the other queue, so it looks for waiting jobs again."""
+    """One claim blocks the earlier job, and then finds it waiting ahead of the later job."""
     dispatch(**A)
     [running] = claim()
     earlier = dispatch(**A, priority=1)
@@ -340,7 +340,7 @@ def test_backlog_is_not_starved_by_jobs_with_a_raised_limit(dispatch):
 
 
 def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
-    """The claim checks the earlier job last, which has only the suspect ahead of it."""
+    """The later job has two rivals. The claim ends with the earlier job, which has one."""
     dispatch(**A)
     [running] = claim()
     earlier = dispatch(**BOTH)

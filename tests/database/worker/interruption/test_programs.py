@@ -72,7 +72,7 @@ def test_programs_end_before_the_job_is_released(worker_process, directory, caus
     assert get_running(directory, *kinds) == kinds
     # This job uses a thread that the first job has started.
     wait_for_status(tasks.leave_running.dispatch(directory)[0], "succeeded")
-    # The supervisor learns of an outcome after the database does, but before the next one.
+    # Outcomes are reported in order, so the supervisor then knows that the job has ended.
     wait_for_status(tasks.read_environment.dispatch()[0], "succeeded")
     Queue.objects.pause(job.queue)
     if cause == "crash":
