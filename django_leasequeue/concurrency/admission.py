@@ -73,8 +73,9 @@ class _ConcurrencyKeyState:
     # The key's rivals (see rivals.py), and the ids of those ahead of the job being checked.
     rivals: list[SortKey] = field(default_factory=list)
     rival_ids_ahead: set[int] = field(default_factory=set)
-    # The rivals for which this claim has blocked a job, and which still need their slots.
-    awaited_rival_ids: set[int] = field(default_factory=set)
+    # The most rivals ahead of any job that this claim has blocked. The count is reset when
+    # a job starts or moves on to another limit, because the rivals may then be fewer.
+    max_rivals_ahead: int = 0
 
     def get_limit(self, own_limit: int) -> int:
         """Return the limit in force for a job that was dispatched with `own_limit`."""
@@ -98,7 +99,7 @@ class _ConcurrencyKeyState:
     def assign_slot_to(self, job: db.ClaimedJobRow) -> None:
         """Count the job as running under this concurrency key."""
         self.woken_job_ids.discard(job.id)
-        self.awaited_rival_ids.discard(job.id)
+        self.max_rivals_ahead = 0
         self.slot_holders.append((job.id, job.claims))
         self.needs_saving = True
 
@@ -317,7 +318,7 @@ class LimitEnforcer:
                 # Later jobs may have left the slots of its other keys to this job.
                 for name in (key.key for key in keys if key != blocking_limit):
                     self._keys_without_free_slots.add(name)
-                    self._locked_slots_by_key[name].awaited_rival_ids.discard(job.id)
+                    self._locked_slots_by_key[name].max_rivals_ahead = 0
             elif blocking_limit is None and has_room:
                 lines.record_job_start(job, job_limits)
                 for key in keys:
@@ -367,7 +368,9 @@ class LimitEnforcer:
             if slots.has_no_free_slot_for(job, key.limit):
                 waiting.append(job)
                 slots.blocked_job_ids.add(job.id)
-                slots.awaited_rival_ids |= slots.rival_ids_ahead
+                slots.max_rivals_ahead = max(
+                    slots.max_rivals_ahead, len(slots.rival_ids_ahead)
+                )
                 # The claim may leave a backlog of such jobs unread, with other jobs behind it.
                 self.has_blocked_or_woken_jobs |= slots.override is not None
                 # Saving lets the periodic check wake the job again at once. While the
@@ -402,7 +405,7 @@ class LimitEnforcer:
         request_wake_for_freed_slots(self._job_queryset, self._used_slots_by_key)
         if self._keys_without_free_slots:
             kept = {
-                key: len(slots.rival_ids_ahead | slots.awaited_rival_ids)
+                key: max(len(slots.rival_ids_ahead), slots.max_rivals_ahead)
                 for key, slots in self._locked_slots_by_key.items()
                 if key in self._keys_without_free_slots
             }

@@ -353,6 +353,31 @@ def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
     assert later in ids(claim())
 
 
+def test_job_with_most_rivals_is_not_woken_by_its_own_claim(dispatch):
+    """The claim ends with the other queue's job, which has only one rival ahead of it."""
+    dispatch(**A)
+    [running] = claim()
+    dispatch(**A, queue="other")
+    dispatch(**BOTH)
+    assert claim("default") == []
+    dispatch(concurrency=Concurrency("a", 2))
+    crash(running)
+    assert claim("default,other") == []
+
+
+def test_slot_passes_on_if_all_rivals_need_another_limit(dispatch):
+    """The claim blocks the later job for two rivals, and then checks only the first one."""
+    dispatch(**A)
+    [running] = claim()
+    run_at = Job.objects.get(pk=dispatch(**A, rate=RATE)).run_at
+    dispatch(**A, rate=RATE, run_at=run_at)
+    later = dispatch(**A, run_at=run_at)
+    assert claim() == []
+    assert [dispatch(rate=RATE, priority=1)] == ids(claim())
+    settle_with_retry(running)
+    assert ids(claim()) == [later]
+
+
 @pytest.fixture
 def missed_wakeup(dispatch):
     """Leave a job waiting for the key "a", whose slot is free."""
