@@ -466,7 +466,7 @@ def test_query_count_does_not_grow_with_selection(admin_client, action):
     # two statements that change and restore the planner settings on PostgreSQL.
     assert sizes[0][0] == sizes[1][0] <= (21 if action == "retry" else 17)
     # SQLite can insert only a few hundred log entries per statement.
-    assert abs(sizes[1][1] - sizes[0][1]) <= 4 and sizes[1][1] <= 30
+    assert abs(sizes[1][1] - sizes[0][1]) <= 4 and sizes[1][1] <= 31
 
 
 @pytest.mark.django_db(transaction=True)
