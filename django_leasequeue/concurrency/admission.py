@@ -500,9 +500,13 @@ class LimitEnforcer:
             may_loop = job.limits is not None or head[2] in slots.blocked_job_ids
             if may_loop and slots.has_no_free_slot_for(job, head[3] or 1):
                 # The earlier job's smaller limit would block it again, and the two jobs
-                # would wake each other in a tight loop. If no loop is possible, such a
-                # job is woken, so that `job` can't overtake the backlog behind it.
-                slots.rival_ids_ahead.add(head[2])
+                # would wake each other in a tight loop. So count the earlier jobs without
+                # waking them, or later jobs could keep the key in use forever.
+                slots.rival_ids_ahead.update(
+                    row[2]
+                    for row in sort_values[: slots.get_limit(key.limit)]
+                    if claim_sort_key(*row[:3]) < job.sort_key
+                )
                 break
             if not wake_jobs(self._job_queryset, [head[2]], Blocked.AWAITS_SLOT):
                 # The blocked job couldn't be unblocked, because another transaction has

@@ -8,6 +8,7 @@ import pytest
 from django_leasequeue import Concurrency, Rate, db, run_job
 from django_leasequeue.clock import now
 from django_leasequeue.concurrency import slots, waiting_lines
+from django_leasequeue.concurrency.admission import LimitEnforcer
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.leases.claim import claim_job
 from django_leasequeue.models import Job, Queue, Slots
@@ -339,6 +340,23 @@ def test_backlog_is_not_starved_by_jobs_with_a_raised_limit(dispatch):
         assert running.id == pk
 
 
+@pytest.mark.parametrize("rate", [None, Rate("r", 100, per=1)])
+@pytest.mark.parametrize(("size", "priority"), [(1, 0), (50, 1)])
+def test_backlog_is_not_starved_by_overlapping_jobs(dispatch, size, priority, rate):
+    """A claim blocks the backlog's first job, and finds a newer job in a later read."""
+    key, selection = Concurrency("a", 3), QueueSelection.parse("*", "")
+    for _ in range(2):
+        dispatch(concurrency=key)
+    running = claim()
+    backlog = [dispatch(**A, priority=priority) for _ in range(10)]
+    assert claim() == []
+    for _ in range(2):
+        dispatch(concurrency=key, rate=rate)
+        settle_with_retry(running.pop(0))
+        running += Job.objects.claim(selection, size, uuid.uuid4(), WORKER).jobs
+    assert ids(running) == backlog[:1]
+
+
 def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
     """The later job has two rivals. The claim ends with the earlier job, which has one."""
     dispatch(**A)
@@ -375,6 +393,28 @@ def test_slot_passes_on_if_all_rivals_need_another_limit(dispatch):
     assert claim() == []
     assert [dispatch(rate=RATE, priority=1)] == ids(claim())
     settle_with_retry(running)
+    assert ids(claim()) == [later]
+
+
+def test_no_slot_is_kept_for_rival_that_has_started(dispatch):
+    """A job ends before the claim's commit, so only the claim can wake the later job."""
+    key = Concurrency("a", 2)
+    for _ in range(2):
+        dispatch(concurrency=key)
+    first, second = claim()
+    rival = dispatch(concurrency=[key, "b"])
+    later = dispatch(concurrency=key, run_at=Job.objects.get(pk=rival).run_at)
+    assert claim() == []
+    settle_with_retry(first)
+    wake = LimitEnforcer.wake_jobs_if_slots_freed
+
+    def settle_and_wake(enforcer):
+        with mock.patch.object(slots, "wake_waiting_jobs"):
+            settle_with_retry(second)
+        wake(enforcer)
+
+    with mock.patch.object(LimitEnforcer, "wake_jobs_if_slots_freed", settle_and_wake):
+        assert ids(claim_once().jobs) == [rival]
     assert ids(claim()) == [later]
 
 
