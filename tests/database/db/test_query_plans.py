@@ -581,6 +581,9 @@ def test_reading_a_part_of_a_large_group_is_cheap(monkeypatch):
     monkeypatch.setattr(group_list, "MAX_SAMPLED_JOBS", 40)
     for label in "a", None:
         insert_copies(JobFactory(using="other", group=label), 1000, using="other")
+    if connections["other"].vendor == "postgresql":
+        # Without statistics for the new rows, the primary key looks equally cheap.
+        analyze("other")
     jobs = Job.objects.using("other")
     with capture_query_plans("other") as seen:
         assert group_list.get_group_progress(jobs, "a").is_partial
