@@ -1126,13 +1126,16 @@ class Model:
             if takes_place and _may_pass_by_turn(other, job):
                 return True
             # A job that was cancelled in a waiting line delays the jobs behind it by one
-            # claim, in which a later job may take another of their limits. The model
-            # doesn't know the lines, so it allows that while the cancelled job exists.
-            if len(are_rivals) > 1 and any(
+            # claim, in which a later job may take another of their limits, or their place
+            # in the claim. The model doesn't know the lines, so it allows that while the
+            # cancelled job exists. A job that shares only that line's limit stays behind.
+            same_line = are_rivals if len(are_rivals) == 1 else set()
+            if takes_place and any(
                 (candidate.status, candidate.queue) == ("cancelled", job.queue)
-                and candidate.claim_order < job.claim_order
+                and (candidate.claim_order, candidate.name)
+                < (job.claim_order, job.name)
                 and self._may_have_multiple_limits(candidate)
-                and shared_limits(candidate.limits)
+                and shared_limits(candidate.limits) - same_line
                 for candidate in self.jobs.values()
             ):
                 return True

@@ -508,3 +508,14 @@ def test_refund_leaves_the_cost_of_other_jobs(step):
     for _ in range(2):
         step(call("set_cost", run=(1, 1), key="c", cost=0))
     assert step(claim(2)) == {(3, 1)}
+
+
+def test_job_cancelled_in_a_line_delays_the_next_job_by_one_claim(step):
+    rate = [("r", 1, 930)]
+    step(call("dispatch_many", specs=[{"name": n, "rate": rate} for n in (1, 2, 3)]))
+    assert step(claim(1)) == {(1, 1)}
+    step(call("cancel", jobs=[2]))
+    step(call("dispatch", name=4))
+    step(call("sleep", seconds=900))
+    started = [step(call("claim", token=token, queues=["default"])) for token in (2, 3)]
+    assert set().union(*started) == {(3, 1), (4, 1)}
