@@ -70,8 +70,10 @@ class _ConcurrencyKeyState:
     woken_job_ids: set[int] = field(default_factory=set)
     # The ids of the jobs that this claim has marked as Blocked.AWAITS_SLOT.
     blocked_job_ids: set[int] = field(default_factory=set)
-    # The key's rivals (see rivals.py), and the ids of those ahead of the job being checked.
+    # The key's rivals (see rivals.py).
     rivals: list[SortKey] = field(default_factory=list)
+    # The ids of the rivals ahead of the job being checked. Earlier jobs that stay blocked
+    # behind a smaller limit count as rivals, too.
     rival_ids_ahead: set[int] = field(default_factory=set)
     # The most rivals ahead of any job that this claim has blocked. The count is reset when
     # a job starts or moves on to another limit, because the rivals may then be fewer.

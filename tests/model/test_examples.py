@@ -510,7 +510,7 @@ def test_refund_leaves_the_cost_of_other_jobs(step):
     assert step(claim(2)) == {(3, 1)}
 
 
-def test_job_cancelled_in_a_line_delays_the_next_job_by_one_claim(step):
+def test_cancelled_job_delays_its_line_by_at_most_one_claim(step):
     rate = [("r", 1, 930)]
     step(call("dispatch_many", specs=[{"name": n, "rate": rate} for n in (1, 2, 3)]))
     assert step(claim(1)) == {(1, 1)}
