@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -70,6 +71,9 @@ class _ConcurrencyKeyState:
     woken_job_ids: set[int] = field(default_factory=set)
     # The ids of the jobs that this claim has marked as Blocked.AWAITS_SLOT.
     blocked_job_ids: set[int] = field(default_factory=set)
+    # A cache of the first jobs that wait for this key, by queue and number of jobs read.
+    # It is cleared whenever this claim blocks or unblocks a job.
+    backlogs: dict[tuple[str, int], list[SortKey]] = field(default_factory=dict)
     # The key's rivals (see rivals.py).
     rivals: list[SortKey] = field(default_factory=list)
     # The ids of the rivals ahead of the job being checked. Earlier jobs that stay blocked
@@ -395,6 +399,8 @@ class LimitEnforcer:
                 self._job_queryset, [job.id for job in waiting], status=Status.PENDING
             )
             to_block.update(blocked=Blocked.AWAITS_SLOT)
+            for slots in self._locked_slots_by_key.values():
+                slots.backlogs.clear()
         return admitted, bool(waiting or woken)
 
     def wake_jobs_if_slots_freed(self) -> None:
@@ -504,17 +510,19 @@ class LimitEnforcer:
                 # The earlier job's smaller limit would block it again, and the two jobs
                 # would wake each other in a tight loop. So count the earlier jobs without
                 # waking them, or later jobs could keep the key in use forever.
-                slots.rival_ids_ahead.update(
-                    row[2]
-                    for row in sort_values[: slots.get_limit(key.limit)]
-                    if claim_sort_key(*row[:3]) < job.sort_key
-                )
+                count = slots.get_limit(key.limit)
+                if (backlog := slots.backlogs.get((job.queue, count))) is None:
+                    backlog = [claim_sort_key(*row[:3]) for row in sort_values[:count]]
+                    slots.backlogs[job.queue, count] = backlog
+                earlier = backlog[: bisect_left(backlog, job.sort_key)]
+                slots.rival_ids_ahead.update(rival[-1] for rival in earlier)
                 break
             if not wake_jobs(self._job_queryset, [head[2]], Blocked.AWAITS_SLOT):
                 # The blocked job couldn't be unblocked, because another transaction has
                 # locked its row. Give up, since a claim must never wait for a lock.
                 break
             slots.woken_job_ids.add(head[2])
+            slots.backlogs.clear()
             woken = True
         return woken
 

@@ -4,6 +4,8 @@ import uuid
 from unittest import mock
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue import Concurrency, Rate, db, run_job
 from django_leasequeue.clock import now
@@ -355,6 +357,17 @@ def test_backlog_is_not_starved_by_overlapping_jobs(dispatch, size, priority, ra
         settle_with_retry(running.pop(0))
         running += Job.objects.claim(selection, size, uuid.uuid4(), WORKER).jobs
     assert ids(running) == backlog[:1]
+
+
+def test_claim_reads_backlog_once_for_all_newer_jobs(dispatch):
+    for _ in range(10):
+        dispatch(**A)
+    claim()
+    for _ in range(20):
+        dispatch(concurrency=Concurrency("a", 7), rate=Rate("r", 100, per=1))
+    with CaptureQueriesContext(connection) as queries:
+        assert claim_once().jobs == []
+    assert sum(query["sql"].endswith("LIMIT 7") for query in queries) == 1
 
 
 def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
