@@ -15,6 +15,7 @@ from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.leases.claim import claim_job
 from django_leasequeue.models import Job, Queue, Slots
 from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.supervisor.child_pool import ChildPool
 from tests.support.job_rows import WORKER, ids, settle_with_retry
@@ -368,6 +369,33 @@ def test_claim_reads_backlog_once_for_all_newer_jobs(dispatch):
     with CaptureQueriesContext(connection) as queries:
         assert claim_once().jobs == []
     assert sum(query["sql"].endswith("LIMIT 7") for query in queries) == 1
+
+
+def test_backlog_includes_jobs_that_the_claim_has_just_blocked(dispatch):
+    """The claim reads the backlog for the first newer job, and then adds a job to it."""
+    newer = {"concurrency": Concurrency("a", 4), "rate": Rate("r", 100, per=1)}
+    for _ in range(2):
+        dispatch(**A, priority=2)
+    claim()
+    first = dispatch(**newer, priority=1)
+    dispatch(**A)
+    dispatch(**newer)
+    assert ids(claim_once().jobs) == [first]
+
+
+def test_backlog_omits_job_that_the_claim_has_woken_and_started(dispatch):
+    """Counting that job as both running and waiting would block the last job."""
+    key, rate = Concurrency("a", 7), Rate("r", 100, per=1)
+    dispatch(**A)
+    claim()
+    dispatch(**A, priority=2)
+    woken = dispatch(concurrency=key)
+    Job.objects.pending().update(blocked=Blocked.AWAITS_SLOT)
+    first = dispatch(concurrency=key, rate=rate, priority=1)
+    waker = dispatch(concurrency=key)
+    Job.objects.filter(pk=dispatch(**A)).update(blocked=Blocked.AWAITS_SLOT)
+    last = dispatch(concurrency=key, rate=rate)
+    assert sorted(ids(claim_once().jobs)) == [woken, first, waker, last]
 
 
 def test_job_that_yields_to_rivals_is_not_woken_by_its_own_claim(dispatch):
