@@ -100,6 +100,14 @@ TESTS_SINCE_0_2_0 = {
         "celery/beat/test_import.py::test_output_in_the_manual",
     ],
 }
+TESTS_SINCE_0_6_0 = {
+    **TESTS_SINCE_0_2_0,
+    "tests.celery.settings": [
+        "celery/test_docs.py",
+        "celery/test_manual.py",
+        "celery/beat/test_import.py::test_documented_output",
+    ],
+}
 DESELECTED_SINCE_0_3_0 = [
     "manual/reference/test_backend.py::test_all_options_are_documented",
     "manual/reference/test_schedules.py::test_options_table_lists_all_options",
@@ -295,6 +303,13 @@ RELEASES = [
         "0.5.0",
         "550c8ebee13ceed72a4f8131e02605c4375ade07",
         tests=TESTS_SINCE_0_2_0,
+        deselected=DESELECTED_SINCE_0_3_0,
+        exceptions=EXCEPTIONS_SINCE_0_3_0,
+    ),
+    Release(
+        "0.6.0",
+        "7b0048a01d32387cc76275859a8cfa330e48c722",
+        tests=TESTS_SINCE_0_6_0,
         deselected=DESELECTED_SINCE_0_3_0,
         exceptions=EXCEPTIONS_SINCE_0_3_0,
     ),
