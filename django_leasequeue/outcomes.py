@@ -66,7 +66,7 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The run did not start or was interrupted, so the job goes back to the queue.
+    """The run did not start or was stopped, so the job goes back to the queue.
 
     The job is due immediately, and no attempt is counted.
 
@@ -74,10 +74,13 @@ class Released:
       been lost. This increments `job.recoveries` even if the lease was in fact still
       valid, because the interrupted run may have had side effects.
     - `why`: an optional short reason, which is stored in the job's events.
+    - `between_items`: True if a loop has stopped the run, and no work is half done or
+      unrecorded. That is no interruption.
     """
 
     lost: bool = False
     why: str | None = None
+    between_items: bool = False
 
 
 Outcome = Succeeded | Failed | RetryLater | Snoozed | Cancelled | Released

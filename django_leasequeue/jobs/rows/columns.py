@@ -22,7 +22,7 @@ class JobColumns(TypedDict, total=False):
     recoveries: int | Combinable
     lost_alone: int | Combinable
     suspect: int | Combinable
-    redelivered: bool | None
+    redelivered: bool | Expression | None
     rerun: bool
     superseded_by: int | None
 

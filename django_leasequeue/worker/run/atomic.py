@@ -41,6 +41,7 @@ from django_leasequeue.worker.run.lifecycle import RunLifecycle
 from django_leasequeue.worker.run.outcome_rules import (
     build_repeated_error_entry,
     failed_attempt_outcome,
+    get_max_recoveries,
     timeout_outcome,
 )
 from django_leasequeue.worker.threads import without_tracing
@@ -200,7 +201,9 @@ class AtomicTaskRun:
             db.is_connection_lost,
             db.is_read_only_or_full,
         )
-        if any(is_cause(error, connection) for is_cause in database_causes):
+        # The rollback doesn't undo what the task has done outside the database.
+        may_repeat = get_max_recoveries(self.job, self.lifecycle.task) > 0
+        if may_repeat and any(check(error, connection) for check in database_causes):
             # The task is not at fault and all its writes were rolled back, so don't
             # count the attempt.
             entry, times = build_repeated_error_entry(self.job, error)

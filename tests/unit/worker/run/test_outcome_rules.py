@@ -304,8 +304,8 @@ def test_crash_error_names_the_setting_only_if_the_task_has_no_limit(limit):
     assert ("acks_late" in message) is (limit == 0)
 
 
-def test_zero_max_recoveries_fails_the_job_after_any_lost_worker():
-    outcome = run(echo, 1, recoveries=1, options={"max_recoveries": 0})
+def test_zero_max_recoveries_fails_the_job_after_any_interruption():
+    outcome = run(echo, 1, redelivered=True, options={"max_recoveries": 0})
     assert isinstance(outcome, Failed)
 
 
