@@ -2,6 +2,7 @@
 
 import csv
 import json
+from decimal import Decimal
 from unittest import mock
 
 import pytest
@@ -16,13 +17,22 @@ from tests.support import documents
 @pytest.fixture
 def page(manual, settings, tmp_path):
     page = manual("guide/export.md")
-    page.run()
+    page.run("")
     settings.MEDIA_ROOT, settings.ROOT_URLCONF = tmp_path / "media", "shop.urls"
     Order = page.shop.models.Order
     Order.objects.bulk_create(
         Order(email="zoë@example.com", product_id=7) for _ in range(29)
     )
     return page
+
+
+def assert_export_is_complete(page, client, url):
+    text = client.get(f"{url}file/").getvalue().decode()
+    assert list(csv.reader(text.splitlines())) == [
+        [str(order.pk), order.email, str(order.total)]
+        for order in page.shop.models.Order.objects.order_by("pk")
+    ]
+    assert Job.objects.get().result["total"] == Decimal("139.50")
 
 
 def after_row_12(action):
@@ -52,12 +62,30 @@ def test_download_has_every_row(page, admin_client, interrupt, point, words):
         interrupt(after=point),
     ):
         assert [run.word for run in run_jobs()] == words
-    text = admin_client.get(f"{url}file/").getvalue().decode()
-    assert list(csv.reader(text.splitlines())) == [
-        [str(order.pk), order.email, "placed"]
-        for order in page.shop.models.Order.objects.order_by("pk")
-    ]
+    assert_export_is_complete(page, admin_client, url)
     assert Job.objects.get().attempts == 1
+
+
+def test_export_in_parts_saves_each_part_once(page, admin_client):
+    page.text = page.text.replace("10_000", "25")
+    page.run("Deploys and crashes")
+    tasks, starts = page.shop.tasks, []
+    page.shop.views.export_orders = tasks.export_orders.using(max_attempts=1)
+
+    def fail_once(start, save_part=tasks.save_part):
+        starts.append(start)
+        if starts == [0, 25, 50]:
+            raise OSError
+        return save_part(start)
+
+    url = admin_client.post("/exports/").url
+    page.shop.views.export_orders, tasks.save_part = tasks.export_orders, fail_once
+    with simulate_crash(after="part:25"):
+        assert [run.word for run in run_jobs(raises=False)] == ["crashed", "failed"]
+    Job.objects.get().retry()
+    run_jobs()
+    assert starts == [0, 25, 50, 50]
+    assert_export_is_complete(page, admin_client, url)
 
 
 def test_status_follows_the_job(page, admin_client):
@@ -88,4 +116,4 @@ def test_text_does_not_become_a_formula(page, admin_client, text):
     url = admin_client.post("/exports/").url
     run_jobs()
     lines = admin_client.get(f"{url}file/").getvalue().decode().splitlines()
-    assert next(csv.reader(lines)) == ["42", f"'{text}", "placed"]
+    assert next(csv.reader(lines)) == ["42", f"'{text}", "9.00"]

@@ -9,6 +9,7 @@ from zlib import crc32
 
 import pytest
 from asgiref.sync import async_to_sync
+from tests.support.neutral_guesses import neutral_guesses
 
 from django_leasequeue import task
 from django_leasequeue.exceptions import Snooze
@@ -30,7 +31,6 @@ from tests.programs.retries import helpers
 from tests.programs.retries.helpers import Incomplete
 from tests.programs.retries.oracle import OracleContext
 from tests.programs.shop import Outage
-from tests.support.neutral_guesses import neutral_guesses
 
 OUTAGES = ("retry", "resume")
 FAILURES = (AssertionError, Declined, ExceptionGroup, Incomplete, Outage, Snooze)
