@@ -1,148 +1,157 @@
-"""Tasks that were written for 0.2.0 do the same work today, whichever version began their job."""
+"""A job that a release left half done continues or is refused, and repeats no finished work.
+
+A case names a task of tests/released/half_done.py, its arguments, and what else happens to its
+job before the upgrade. Its value lists the calls that the job makes. A "!" marks a call that
+fails, and a "|" the change of version.
+"""
 
 import json
+import re
 
 import pytest
-from django.db import connection
 
-from tests.crash.test_released import start, unpacked, wait_for_success  # noqa: F401
-from tests.released.handover import read_trials
-from tests.support.processes import ROOT
+from tests.crash.test_released import database, run, start, unpacked  # noqa: F401
+from tests.released.releases import COMMITS, releases_since
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    # This stays at 0.2.0, whose guesses are frozen.
-    pytest.mark.parametrize("unpacked", ["0.2.0"], indirect=True),
-]
-MODULE = "tests.released.caught_errors"
-# Each task, a fault under which it depends on a guess, and the calls that 0.2.0 then makes.
-TASKS = [
-    ("raise_after_another_step", "", "aba"),
-    ("meet_an_outage_after_another_step", "", "abXX"),
-    ("collect_the_exception", "crash b", "aba"),
-    ("log_the_exception", "", "ab"),
-    ("raise_the_last_error", "", "abcac"),
-    ("list_and_sleep", "", "aba"),
-    ("tolerate_and_sleep", "", "ab"),
-    ("count_up_to_a_threshold", "", "abcac"),
-    ("list_failures", "crash b", "abcacP"),
-    ("log_failures", "shutdown b", "aRbcP"),
-    ("list_some_and_refund_others", "", "aRbFcb"),
-    ("count_and_snooze", "", "aFbcFa"),
-    ("nest_loops", "shutdown b", "abcdac"),
-    ("set_a_flag_in_a_coroutine", "shutdown b", "abcac"),
-    ("break_at_the_second_failure", "shutdown b", "abcacd"),
-    ("fail_without_steps", "shutdown names", "abcP"),
-    ("suppress_a_lost_failure", "shutdown names", "abcP"),
-    ("fail_in_a_chunk", "shutdown names", "bcP"),
-    ("return_a_failure_in_an_inner_loop", "shutdown b", "abcdP"),
-    ("take_two_items", "", "ab"),
-    ("break_at_a_count", "", "ab"),
-    ("leave_by_an_error", "", "aAbBBcC"),
-]
+MODULE = "tests.released.half_done"
+LATEST = list(COMMITS)[-1]
+FIRST_WITH_LOOPS = "0.2.0.dev0-eeaa279"
+SOURCES = ["strings", "integers", "uuids", "instances", "dicts", "dates", "range"]
+FINAL_ERROR = "Declined: charge"
+LEFT_EARLY = (
+    "StepRefused: .* left this loop early, or has failed items .* finish the job"
+)
+NOT_REACHED = r"StepRefused: .* has begun the loop '\w+', .* Call context.each\(\) with"
+OLD_SPELLING = "a loop takes a function"
+
+# The cases by the first release that they apply to. A later entry replaces an earlier one. A
+# job that doesn't succeed also has a pattern for its error.
+CASES = {
+    "0.1.0": {
+        "kill_in_step": "a | b c",
+        "fail_in_step": "a b! | b c",
+        "fail_in_step, then failed": "a b! | b c",
+        "fail_in_step, then cancelled": "a b! | b c",
+        # These releases record no errors, so their own retry would call the step too.
+        "fall_back": "charge! invoice ship! | charge ship",
+    },
+    FIRST_WITH_LOOPS: {
+        "raise_after_sleep false": "charge! | charge",
+        "sleep": "a | after-a",
+        "sleep, then cancelled": "a | after-a",
+        "wait": "ask | yes",
+        "wait, then answered": "ask | early",
+        "time_out": "remind | end",
+        **{f'stop_in_loop "{source}"': "a | b c" for source in SOURCES},
+        "kill_in_loop": "a b | c",
+        "fail_in_loop true": "a b! | b c",
+        "fail_in_loop false": "a b! | b c",
+        "fail_in_loop false, then failed": "a b! | b c",
+        "fail_in_loop false, then cancelled": "a b! | b c",
+        "sleep_in_async_loop": "a | b c",
+        "sleep_after_loop": "a b c | end",
+        # This release records neither a `break` nor the loop around another loop.
+        "leave_by_break": "a b | c",
+        "sleep_in_inner_loop": ("a1 a2 b1", NOT_REACHED),
+        'rewrite_loop "plain for"': ("a", NOT_REACHED),
+        'rewrite_loop "renamed"': ("a", NOT_REACHED),
+        'rewrite_loop "none"': ("a", OLD_SPELLING),
+    },
+    "0.2.0": {
+        "dispatch_in_step": "a | b",
+        "fall_back": "charge! invoice ship! | ship",
+        "fall_back, then failed": "charge! invoice ship! | ship",
+        "fall_back_to_loop": "charge! a b c ship! | ship",
+        "raise_after_sleep true": ("charge! refund", FINAL_ERROR),
+        "wait_again, then answered": "remind | early",
+        "sleep_in_row": "a A b | B c C",
+        "sleep_in_chunk": "ab | AB c C",
+        "sleep_in_inner_loop": "a1 a2 b1 | b2 c1 c2",
+        "leave_by_error": "a b! refund | end",
+        "leave_by_break": ("a b", LEFT_EARLY),
+        "retry_failed_items {}": ("a! b c", LEFT_EARLY),
+    },
+    "0.3.0": {
+        "skip_failed_items": "a! b | c",
+        'retry_failed_items {"retry_failed": true}': ("a! b c", LEFT_EARLY),
+    },
+}
+
+
+def get_cases(release):
+    """Return the calls and the ending of each case that applies to the release."""
+    names, cases = list(COMMITS), {}
+    for name in names[: names.index(release) + 1]:
+        cases |= CASES.get(name, {})
+    return {
+        case: (value, "succeeded") if isinstance(value, str) else value
+        for case, value in cases.items()
+    }
 
 
 @pytest.fixture
-def database():
-    return connection.settings_dict["NAME"]
-
-
-@pytest.fixture
-def run_stage(start, unpacked, monkeypatch, tmp_path):  # noqa: F811
-    """Return a function that runs a stage in one version, and returns all trials so far."""
+def leave(run, monkeypatch):  # noqa: F811
+    """Return a function that leaves the jobs of some cases half done in one version."""
     settings = json.dumps({"TASK_MODULES": [MODULE]})
     monkeypatch.setenv("LEASEQUEUE_TEST_SETTINGS", settings)
+    return lambda version, cases: run(
+        version, f"import {MODULE}", f"{MODULE}.leave_jobs({list(cases)!r})"
+    )
 
-    def run_stage(version, cases=()):
-        package = (unpacked if version == "old" else ROOT) / "django_leasequeue"
-        lines = [
-            f"import django_leasequeue, {MODULE}",
-            f"assert django_leasequeue.__path__ == [{str(package)!r}]",
-            "from tests.released import handover",
-            f"handover.run_stage(path, {cases!r})",
+
+@pytest.fixture
+def finish(run, tmp_path):  # noqa: F811
+    """Return a function that finishes the jobs in one version, and checks these cases."""
+
+    def finish(version, cases):
+        run(version, f"import {MODULE}", f"{MODULE}.finish_jobs(path)")
+        found = json.loads((tmp_path / "log").read_text())
+        wrong = [
+            f"{case}: {found[case]} != {[calls, ending]}"
+            for case, (calls, ending) in cases.items()
+            if found[case][0] != calls or not re.search(ending, found[case][1])
         ]
-        wait_for_success(start(version, script="\n".join(lines)))
-        return read_trials(tmp_path / "log")
+        assert not wrong, "\n".join(wrong)
 
-    return run_stage
-
-
-def create_case(name, fault="", **options):
-    return {"task": f"{MODULE}.{name}", "fault": fault, **options}
+    return finish
 
 
-def get_work(trial):
-    return "".join(trial.calls), trial.outcomes, trial.ending
+@pytest.mark.server
+@pytest.mark.parametrize("unpacked", releases_since("0.1.0"), indirect=True)
+def test_half_done_jobs_continue_or_are_refused(leave, finish, request):
+    cases = get_cases(request.node.callspec.params["unpacked"])
+    leave("old", cases)
+    finish("new", cases)
 
 
-def compare_versions(run_stage, cases):
-    """Check that all jobs of a case do the same work; return those that 0.2.0 ran alone."""
-    run_stage("old", cases)
-    run_stage("new", cases)
-    originals, differences = {}, []
-    for trial in run_stage("old"):
-        assert trial.ending, trial
-        case = trial.task, trial.fault, trial.max_attempts, trial.keep_steps
-        work, expected = get_work(trial), get_work(originals.setdefault(case, trial))
-        if work != expected:
-            differences.append(f"{case} in {trial.versions}: {work} != {expected}")
-    assert not differences, "\n".join(differences)
-    return list(originals.values())
+@pytest.mark.parametrize("unpacked", [LATEST], indirect=True)
+class TestRollingDeploy:
+    def test_latest_release_continues_new_jobs(self, leave, finish):
+        """The release can't continue a cancelled job, and today no signal is left between waits."""
+        cases = {
+            case: (calls, ending)
+            for case, (calls, ending) in get_cases(LATEST).items()
+            if ending == "succeeded" and not re.search("cancelled|wait_again", case)
+        }
+        # The release calls these failed steps again: by a guess, and because it doesn't read
+        # the error of a loop.
+        cases["fall_back_to_loop"] = "charge! a b c ship! | charge ship", "succeeded"
+        cases["leave_by_error"] = "a b! refund | b c end", "succeeded"
+        leave("new", cases)
+        finish("old", cases)
 
-
-def test_tasks_do_the_same_work_in_both_versions(run_stage):
-    cases = [create_case(name, fault) for name, fault, _ in TASKS]
-    resumed = [
-        create_case("list_failures", max_attempts=1, keep_steps=keep_steps)
-        for keep_steps in (True, False)
-    ]
-    trials = compare_versions(run_stage, cases + resumed)
-    expected = [*(calls for *_, calls in TASKS), "abcacP", "abcabcP"]
-    assert ["".join(trial.calls) for trial in trials] == expected
-    assert all(trial.has_met_fault for trial in trials if trial.fault)
-    assert {trial.ending["status"] for trial in trials} == {"succeeded"}
-    assert {outcome for trial in trials for outcome in trial.outcomes[:-1]} == {
-        *("given back", "snoozed", "to be retried", "crashed", "failed")
-    }
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("fault", "options"),
-    [
-        pytest.param("shutdown names", {}, id="shutdown"),
-        pytest.param("crash b", {}, id="crash"),
-        pytest.param("crash run", {}, id="late-crash"),
-        pytest.param("shutdown b", {"max_attempts": 1}, id="continue"),
-        pytest.param("", {"max_attempts": 1, "keep_steps": False}, id="start-over"),
-    ],
-)
-def test_versions_agree_under_other_faults(fault, options, run_stage):
-    cases = [create_case(name, fault, **options) for name, *_ in TASKS]
-    compare_versions(run_stage, cases)
-
-
-def test_deploy_adds_retry_failed_to_jobs_under_way(run_stage):
-    deploys = [
-        ("list_failures", "retry_failed_items", "shutdown b", "abcacP"),
-        ("list_failures", "retry_failed_items", "crash b", "abcacP"),
-        ("nest_loops", "retry_failed_inner_items", "shutdown b", "abcdac"),
-        ("fail_in_a_chunk", "retry_failed_chunks", "", "bcbP"),
-        ("count_up_to_a_threshold", "retry_failed_items", "", "abcacP"),
-        # The argument doesn't recover "a", which the job has already forgotten.
-        ("count_up_to_a_threshold", "retry_failed_items", "shutdown b", "abccP"),
-    ]
-    cases = [
-        create_case(old, fault, max_attempts=attempts, deployed_task=f"{MODULE}.{new}")
-        for old, new, fault, _ in deploys
-        for attempts in (1, 2)
-    ]
-    run_stage("old", cases)
-    assert {
-        (trial.task, trial.fault, "".join(trial.calls), trial.ending["status"])
-        for trial in run_stage("new")
-        if "new" in trial.versions
-    } == {
-        (f"{MODULE}.{old}", fault, calls, "succeeded")
-        for old, _, fault, calls in deploys
-    }
+    @pytest.mark.slow
+    def test_latest_release_finishes_refused_jobs(self, leave, finish):
+        """This is what the refusals advise."""
+        finished = {
+            "kill_in_step": "a | b c",
+            'retry_failed_items {"retry_failed": true}': "a! b c a",
+            "leave_by_break": "a b end",
+            'rewrite_loop "plain for"': "a b c",
+            'rewrite_loop "renamed"': "a b c",
+            'rewrite_loop "none"': "a b c",
+        }
+        cases = get_cases(LATEST)
+        leave("old", finished)
+        finish("new", {case: cases[case] for case in finished})
+        finish("old", {case: (calls, "succeeded") for case, calls in finished.items()})
