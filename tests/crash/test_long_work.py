@@ -18,7 +18,9 @@ from tests.support.tasks import long_tasks as tasks
 @pytest.fixture
 def worker(worker_process, settings):
     settings.LEASEQUEUE = tasks.SETTINGS
-    return lambda: worker_process("--threads=1", settings=tasks.SETTINGS)
+    return lambda *arguments: worker_process(
+        "--threads=1", *arguments, settings=tasks.SETTINGS
+    )
 
 
 def both_forms(name):
@@ -50,19 +52,59 @@ def test_kill_repeats_at_most_one_batch(worker, announcement, task):
     assert (job.attempts, job.recoveries, job.progress["done"]) == (1, 0, 5)
 
 
-def test_deploy_repeats_nothing(worker, announcement):
-    job = tasks.loop_until_stopping.dispatch(announcement.path).job
+def let_pass(announcement, *words):
+    for word in words:
+        expect(announcement, word)
+        announcement.release()
+
+
+def kill_and_retry(job, announcement, word):
+    """Kill the run at `word`, which fails its job, and retry the job by hand."""
+    os.kill(expect(announcement, word), signal.SIGKILL)
+    eventually(lambda: row(job)["status"] == "failed")
+    job.retry()
+
+
+@pytest.mark.server
+@both_forms("bill")
+def test_deploy_and_retry_after_a_kill_repeat_no_finished_work(
+    worker, announcement, task
+):
+    job = getattr(tasks, task).dispatch(announcement.path).job
     old = worker()
-    expect(announcement, "a")
-    expect(announcement, "b")
+    let_pass(announcement, "charge:1")
+    kill_and_retry(job, announcement, "charge:20")
+    let_pass(announcement, "charge:20", "charge:300", "mail:a")
+    # A stop between two items is no interruption, so max_recoveries=0 doesn't fail the job.
     old.send(signal.SIGTERM)
     assert old.wait() == 0
     job.refresh_from_db()
-    assert (job.status, job.attempts, job.progress["done"]) == ("pending", 0, 2)
+    assert (job.status, job.attempts, job.progress["done"]) == ("pending", 0, 1)
     worker()
-    expect(announcement, "c")
-    job.wait(DEADLINE)
-    assert announcement.is_silent() and job.errors == []
+    let_pass(announcement, "mail:b")
+    # The step of "c" has stored that "b" is finished.
+    kill_and_retry(job, announcement, "mail:c")
+    let_pass(announcement, "mail:c")
+    total, first_key, last_key = job.wait(DEADLINE)
+    assert (total, last_key) == (321, first_key)
+    assert announcement.is_silent()
+
+
+@pytest.mark.slow
+@pytest.mark.server
+def test_total_survives_a_kill_and_an_interrupting_deploy(worker, announcement):
+    job = tasks.add_up.dispatch(announcement.path).job
+    old = worker("--shutdown-timeout=0")
+    let_pass(announcement, "charge:1")
+    os.kill(expect(announcement, "charge:20"), signal.SIGKILL)
+    let_pass(announcement, "charge:20")
+    expect(announcement, "charge:300")
+    old.send(signal.SIGTERM)
+    old.wait()
+    worker()
+    let_pass(announcement, "charge:300")
+    assert (job.wait(DEADLINE), job.attempts) == (321, 1)
+    assert announcement.is_silent()
 
 
 @both_forms("announce_suspensions")
