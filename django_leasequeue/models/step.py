@@ -27,7 +27,7 @@ class Step(models.Model):
         db_index=False,
         verbose_name=_("job"),
     )
-    # The value of `Job.round` when the step ran. After a manual retry or rerun, which
+    # The value of `Job.round` when the step ran. Once the job has started over, which
     # increments that value, the step runs again.
     round = models.PositiveIntegerField(_("round"))
     name = ExactCharField(_("name"), max_length=MAX_STEP_NAME_LENGTH)

@@ -5,9 +5,10 @@ from typing import Any, Self, TypeVar
 
 from django.db.models import Model, QuerySet
 from django.db.models.base import ModelState
+from django.db.models.expressions import Col
 from django.db.models.lookups import Exact, In
-from django.db.models.sql import Query
 from django.db.models.sql.datastructures import BaseTable
+from django.db.models.sql.where import AND, WhereNode
 
 AnyModel = TypeVar("AnyModel", bound=Model)
 AnyQuerySet = TypeVar("AnyQuerySet", bound=QuerySet[Model, object])
@@ -56,28 +57,30 @@ def without_slice(queryset: AnyQuerySet) -> AnyQuerySet:
 
 def is_filtered(queryset: QuerySet[Model, object]) -> bool:
     """Return whether filter(), exclude() or none() has restricted the queryset."""
-    return bool(_get_conditions(queryset.query))
+    return bool(queryset.query.where)
 
 
-def get_filter_values(queryset: QuerySet[Model, object], name: str) -> set[Any]:
-    """Return the values of the `exact` and `in` lookups on a field, also in subqueries."""
-    field, values = queryset.model._meta.get_field(name), set[Any]()
-    lookups = list(_get_conditions(queryset.query).leaves())
-    for lookup in lookups:
-        if not isinstance(lookup, Exact | In):
-            continue
-        if isinstance(lookup.rhs, Query):
-            lookups += _get_conditions(lookup.rhs).leaves()
-        elif (
-            getattr(lookup.lhs, "target", None) == field
-            and lookup.rhs_is_direct_value()
-        ):
-            values.update(lookup.rhs if isinstance(lookup, In) else [lookup.rhs])
-    return values
+def filters_by_value(queryset: QuerySet[Model, object], *names: str) -> bool:
+    """Return whether a row can only match by having a listed value in one of these fields.
 
+    That takes an `exact` or `in` lookup in each alternative of the filter. Negations,
+    subqueries and the fields of related rows don't count.
+    """
+    query = queryset.query
 
-def _get_conditions(query: Query) -> Any:
-    return query.where
+    def lists_values(node: Any) -> bool:
+        if isinstance(node, WhereNode):
+            combine = any if node.connector == AND else all
+            return not node.negated and combine(map(lists_values, node.children))
+        return (
+            isinstance(node, Exact | In)
+            and node.rhs_is_direct_value()
+            and isinstance(node.lhs, Col)
+            and node.lhs.alias == query.base_table
+            and node.lhs.target.name in names
+        )
+
+    return lists_values(query.where)
 
 
 def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:

@@ -46,9 +46,8 @@ if TYPE_CHECKING:
 BATCH_SIZE = 500
 # How long to retry a statement or transaction after transient database errors.
 RETRY_SECONDS = 5.0
-# Retrying a job doesn't retry the jobs that were cancelled because it failed, so the
-# user is told about them. List at most this many, since each step along a chain of jobs
-# costs more queries.
+# The user is told about the followers that stay cancelled after a retry. List at most this
+# many, since each step along a chain of jobs costs more queries.
 MAX_REPORTED_CANCELLED_JOBS = 100
 _UNSUCCESSFUL_STATUSES = (Status.FAILED, Status.CANCELLED, REMOVED_STATUS)
 
@@ -283,8 +282,8 @@ def get_dependents_still_cancelled(
 ) -> CancelledDependentJobs:
     """Return the jobs that won't run despite a manual retry of the jobs in `retried`.
 
-    Suppose that B waits for A, and was cancelled because A failed. Retrying only A
-    leaves B cancelled. Retrying only B gets it cancelled again.
+    Suppose that C waits for A and B, which have both failed. Retrying only A leaves C
+    cancelled. Retrying only C gets it cancelled again.
     """
     cancelled_again: set[int] = set()
     for batch in filter_in_batches(rows, retried):

@@ -1,4 +1,6 @@
-"""Find the jobs that resume() retries. Nothing here locks or writes.
+"""Find the jobs that resume() retries, and the followers that retry() brings back.
+
+Nothing here locks or writes.
 
 The workflow of a job consists of:
 
@@ -15,7 +17,7 @@ Each stage costs one query per 500 jobs, and one more if it involves groups.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -113,14 +115,17 @@ class _LimitReached(Exception):
 
 
 class Workflow:
-    """The workflows of the jobs in a queryset, as they were when they were read.
+    """The workflows of some jobs, given as a queryset or by id, as they were when they were read.
 
     `rows` is the whole job table. If `is_truncated` is True, reading stopped at `limit`,
     and some jobs and dependencies are missing.
     """
 
     def __init__(
-        self, rows: QuerySet[Job], selected: QuerySet[Job], limit: ReadLimit = NO_LIMIT
+        self,
+        rows: QuerySet[Job],
+        selected: QuerySet[Job] | list[int],
+        limit: ReadLimit = NO_LIMIT,
     ) -> None:
         self.rows = rows
         self.jobs: dict[int, WorkflowJob] = {}
@@ -130,14 +135,18 @@ class Workflow:
         self._strict_followers: defaultdict[DependencyNode, set[int]] = defaultdict(set)
         self._limit, self._row_count, self._query_count = limit, 0, 0
         try:
-            self._read(without_ordering(selected).using(rows.db))
+            if isinstance(selected, list):
+                self._read(filter_in_batches(rows.order_by(), selected))
+            else:
+                self._read([without_ordering(selected).using(rows.db)])
         except _LimitReached:
             self.is_truncated = True
 
     # Reading
 
-    def _read(self, selected: QuerySet[Job]) -> None:
-        self.selected_ids = self._add_jobs(self._fetch(selected, "pk", *JOB_COLUMNS))
+    def _read(self, selected: Iterable[QuerySet[Job]]) -> None:
+        for jobs in selected:
+            self.selected_ids |= self._add_jobs(self._fetch(jobs, "pk", *JOB_COLUMNS))
         searched_down, searched_up = set[DependencyNode](), set[DependencyNode]()
         roots = self.selected_ids
         # Finish one direction before turning around. The other direction then handles
@@ -260,22 +269,29 @@ class Workflow:
         """Return the ids of the jobs that failed or were cancelled for a predecessor."""
         return self.get_ids_in_state(*_RESUMABLE_STATES)
 
-    def plan(self, only: Collection[int] | None = None) -> ResumePlan:
+    def find_stopped_followers(self, ids: Set[int]) -> set[int]:
+        """Return the jobs that wait for these jobs, or were cancelled for a predecessor since."""
+        states = State.CANCELLED_FOR_PREDECESSOR, State.AWAITS_PREDECESSORS
+        return self._find_strict_followers(ids, self.get_ids_in_state(*states) - ids)
+
+    def plan(
+        self, only: Collection[int] | None = None, retried: Set[int] = frozenset()
+    ) -> ResumePlan:
         """Decide which jobs to retry.
 
         With `only`, all other jobs stay as they are, and so do the followers that need
-        them.
+        them. The exceptions are the jobs in `retried`, which the caller retries itself.
         """
         candidates = self.get_resumable_ids()
         waiting = self.get_ids_in_state(State.AWAITS_PREDECESSORS)
         if only is not None:
             candidates.intersection_update(only)
-        staying = self.get_ids_in_state(*_UNSUCCESSFUL_STATES) - candidates
+        staying = self.get_ids_in_state(*_UNSUCCESSFUL_STATES) - candidates - retried
         undecided = candidates | waiting
         blocked = self._find_followers_of_removed_jobs(undecided)
         blocked |= self._find_strict_followers(staying | blocked, undecided)
         to_retry = candidates - blocked
-        at_risk = self._find_strict_followers(to_retry, waiting - blocked)
+        at_risk = self._find_strict_followers(to_retry | retried, waiting - blocked)
         return ResumePlan(
             to_retry,
             waiting=at_risk if only is None else at_risk.intersection(only),
@@ -283,7 +299,7 @@ class Workflow:
             left_cancelled=self.get_ids_in_state(State.CANCELLED),
         )
 
-    def _find_strict_followers(self, ids: set[int], among: set[int]) -> set[int]:
+    def _find_strict_followers(self, ids: Set[int], among: set[int]) -> set[int]:
         """Return the jobs of `among` that need one of `ids`, directly or through each other."""
         stack, seen, found = list[DependencyNode](ids), set[str](), set[int]()
         while stack:

@@ -98,6 +98,9 @@ RETRY = Action(
             "another job now holds their dedup id or that of a predecessor"
         ),
         "unfinished": ResultMessages("they are pending or running"),
+        "omitted": ResultMessages(
+            "they expired or were replaced by a newer job; retry them by id"
+        ),
         **_COMMON_RESULT_MESSAGES,
         "busy": ResultMessages(
             "another transaction has locked them, their dedup id or a predecessor; try again",
