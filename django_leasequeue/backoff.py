@@ -14,7 +14,7 @@ from django_leasequeue.clock import (
     remaining_to_seconds,
     to_seconds,
 )
-from django_leasequeue.exceptions import LeaseQueueError
+from django_leasequeue.exceptions import EndRun, LeaseQueueError
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ def get_retry_delay(backoff: Backoff, attempt: int) -> timedelta:
         )
     try:
         wait: Any = backoff(attempt)
-    except Exception as error:
+    except (Exception, EndRun) as error:
         raise BrokenBackoff(
             backoff, attempt, f"it raised {type(error).__name__}."
         ) from error

@@ -16,7 +16,7 @@ from django.db import Error as DatabaseError
 from django_leasequeue import db, typed_json
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
-from django_leasequeue.exceptions import LeaseQueueError
+from django_leasequeue.exceptions import EndRun, LeaseQueueError
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import safe_str
@@ -114,7 +114,7 @@ class ManualTask:
             except DatabaseError:
                 raise
             # The project's code, such as a dedup function, may raise anything.
-            except Exception as error:
+            except (Exception, EndRun) as error:
                 # Eager mode raises the exception of a job that was dispatched and failed.
                 if (pk := getattr(error, "leasequeue_job_id", None)) is not None:
                     queue = options.get("queue", self.options.queue)
@@ -142,7 +142,7 @@ class ManualTask:
         return sender.send(args, kwargs, {**options}, jobs.db)
 
     def _describe_error(
-        self, error: Exception, args: list[Any], kwargs: dict[str, Any]
+        self, error: BaseException, args: list[Any], kwargs: dict[str, Any]
     ) -> str:
         message = safe_str(error)
         if not isinstance(error, TypeError | ValueError | LeaseQueueError):

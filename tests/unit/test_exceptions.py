@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from django_leasequeue import exceptions
-from django_leasequeue.exceptions import LeaseQueueError
+from django_leasequeue.exceptions import EndRun, LeaseQueueError
 
 EXAMPLES = [
     exceptions.UnknownTask("shop.send", close="shop.sent"),
@@ -26,6 +26,7 @@ EXAMPLES = [
     exceptions.WaitInTransaction("default"),
     exceptions.JobRunAborted(41, "its lease ended"),
     exceptions.JobCancelled(41),
+    exceptions.JobSuspended("Job 41 continues in a later run."),
     exceptions.JobTimeout(30, killed_after=35.2),
     exceptions.StepRefused(41, "charge", "a transaction is open"),
     exceptions.SignalTimeout(41, "approval"),
@@ -44,17 +45,23 @@ for_each_example = pytest.mark.parametrize(
 
 
 def test_every_error_has_an_example():
-    """EXAMPLES covers every exception class, and all derive from LeaseQueueError."""
     classes = {
         cls
         for _, cls in inspect.getmembers(exceptions, inspect.isclass)
         if cls.__module__ == exceptions.__name__
     }
-    # This one must pass a task's `except Exception`.
-    classes.remove(exceptions.JobSuspended)
     classes.remove(exceptions.LeaseQueueWarning)
-    assert {type(error) for error in EXAMPLES} == classes - {LeaseQueueError}
-    assert all(issubclass(cls, LeaseQueueError) for cls in classes)
+    assert {type(error) for error in EXAMPLES} == classes - {LeaseQueueError, EndRun}
+
+
+def test_only_errors_are_caught_by_except_exception():
+    passing = [error for error in EXAMPLES if not isinstance(error, Exception)]
+    assert {type(error).__name__ for error in passing} == {
+        *("Retry", "Snooze", "Discard", "Cancel"),
+        *("JobCancelled", "JobRunAborted", "JobSuspended"),
+    }
+    for error in EXAMPLES:
+        assert isinstance(error, EndRun if error in passing else LeaseQueueError)
 
 
 @for_each_example

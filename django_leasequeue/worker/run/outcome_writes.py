@@ -12,7 +12,7 @@ from django.db import transaction
 
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import read_committed_transaction
-from django_leasequeue.exceptions import JobRunAborted
+from django_leasequeue.exceptions import EndRun, JobRunAborted
 from django_leasequeue.jobs.leases.settle import (
     SettleResult,
     SettleStatus,
@@ -58,7 +58,7 @@ def store_with_writes(run: Run, outcome: Outcome, using: str) -> Outcome:
             break
         except JobRunAborted:
             return Released(lost=True)
-        except Exception as error:
+        except (Exception, EndRun) as error:
             text = ": the writes that belong to its outcome failed."
             log_job_message(logger.error, job, text, error=redact_error(job, error))
             if run.context.committed is not None:

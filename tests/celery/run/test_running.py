@@ -14,8 +14,10 @@ from celery.utils.log import get_task_logger
 from celery.worker.request import Request
 from django.db import IntegrityError
 
-from django_leasequeue import Cancel, Retry, Snooze
+from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.contrib.celery.run import worker_signals
+from django_leasequeue.contrib.celery.run.runs import get_current_run
+from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
@@ -23,6 +25,7 @@ from django_leasequeue.worker.run.stacks import format_run_stack
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, fail, retry_until
 from tests.support.executor import ExecutorHarness
+from tests.support.run_endings import INTERRUPTIONS, claim_next
 from tests.tasks import announce_then_wait
 
 pytestmark = pytest.mark.django_db
@@ -208,15 +211,70 @@ def test_failure_runs_once_and_keeps_its_exception():
 
 @pytest.mark.parametrize("acks_late", [False, True])
 @pytest.mark.parametrize(
-    "error", [Retry(0), Snooze(0), Cancel(), IntegrityError(), TimeoutError()], ids=type
+    "error",
+    [
+        *(Retry(0), Snooze(0), Cancel(), Discard(), IntegrityError(), TimeoutError()),
+        BaseExceptionGroup("tasks", [OSError(), Snooze(0)]),
+    ],
+    ids=type,
 )
 def test_any_exception_is_a_failure_as_in_celery(celery_task, error, acks_late):
-    @celery_task(acks_late=acks_late)
+    on_failure = mock.Mock()
+
+    @celery_task(acks_late=acks_late, on_failure=on_failure)
     def throw():
         raise error
 
-    result = throw.delay()
-    assert (run_all(), result.state) == (["failed"], "FAILURE")
+    result = throw.apply_async(link_error=echo.si("errback"))
+    assert (run_all(), result.state) == (["failed", "succeeded"], "FAILURE")
+    on_failure.assert_called_once()
+
+
+@pytest.mark.parametrize("error", [Retry(0), Snooze(0), Cancel(), Discard()], ids=type)
+def test_request_of_a_handler_is_a_failure(celery_task, error):
+    @celery_task(before_start=mock.Mock(side_effect=error))
+    def work():
+        pass
+
+    result = work.apply_async(link_error=echo.si("errback"))
+    assert (run_all(), result.state) == (["failed", "succeeded"], "FAILURE")
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_send_after_a_lost_lease_passes_except_exception(celery_task, is_grouped):
+    caught, on_failure = [], mock.Mock()
+
+    @celery_task(acks_late=True, on_failure=on_failure)
+    def send():
+        # The lease is still valid in the database, so a failure could be stored.
+        if not current_task.request.delivery_info["redelivered"]:
+            get_current_run().context.lose("it could not be renewed in time")
+        try:
+            echo.delay("sent")
+        except Exception as error:
+            caught.append(error)
+        except JobRunAborted as error:
+            if is_grouped:
+                raise BaseExceptionGroup("sends", [error]) from None
+            raise
+
+    result = send.delay()
+    run_all()
+    assert (result.state, get_statuses()) == ("SUCCESS", ["succeeded"] * 2)
+    assert (caught, on_failure.mock_calls) == ([], [])
+
+
+def test_acks_late_task_is_not_repeated_without_recoveries(celery_task, settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "MAX_RECOVERIES": 0}
+
+    @celery_task(acks_late=True)
+    def work():
+        pass
+
+    result = work.delay()
+    INTERRUPTIONS["shutdown"](claim_next())
+    assert run_all() == ["failed"]
+    assert isinstance(result.result, WorkerLostError)
 
 
 def test_exit_counts_as_a_lost_worker(celery_task):

@@ -112,18 +112,15 @@ def test_max_recoveries_table(manual):
     assert job.errors[-1]["exception_class"].endswith(".WorkersLost")
 
 
-@pytest.mark.parametrize(
-    ("how", "error"),
-    [({"death": "killed"}, "WorkersLost"), ({"why": "worker_stops"}, "Discard")],
-)
-def test_task_that_must_not_run_twice(manual, how, error):
+@pytest.mark.parametrize("how", [{"death": "killed"}, {"why": "worker_stops"}])
+def test_task_that_must_not_run_twice(manual, how):
     page = manual("reference/workers.md")
     page.run("Tasks that must not run twice")
     page.shop.tasks.buy_label.dispatch(42)
     interrupt_job(**how)
     run_jobs(raises=False)
     job = Job.objects.get(status="failed")
-    assert job.errors[-1]["exception_class"].endswith(error)
+    assert job.errors[-1]["exception_class"].endswith("WorkersLost")
     page.shop.shipping.create_label.assert_not_called()
 
 

@@ -28,6 +28,7 @@ from django_leasequeue.contrib.celery.run.runs import (
     get_current_run,
     with_outcome,
 )
+from django_leasequeue.exceptions import Cancel, Discard, EndRun, Retry, Snooze
 from django_leasequeue.extensions import dispatch_prepared, retry_during_outage
 
 
@@ -56,14 +57,23 @@ def watch_body(task: Any) -> None:
         # The body may have caught the exception that was to stop it.
         try:
             value = body(*args, **kwargs)
-        except Exception:
+        except (Exception, EndRun, BaseExceptionGroup) as error:
             limits.raise_if_stopped(run)
+            if _requests_outcome(error):
+                # Celery decides the outcome, and its tracer only reports an Exception.
+                raise RuntimeError(f"A Celery task can't raise {error!r}.") from error
             raise
         limits.raise_if_stopped(run)
         run.end_body()
         return value
 
     setattr(owner, name, call)
+
+
+def _requests_outcome(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_requests_outcome, error.exceptions))
+    return isinstance(error, Retry | Snooze | Discard | Cancel)
 
 
 def counts_chords_with_outcome(backend: Any) -> bool:
