@@ -6,12 +6,14 @@ from contextlib import suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import call_command
 from django.db import transaction
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze, chain
 from django_leasequeue.exceptions import EndRun
 from django_leasequeue.models import Job, Queue, Step
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.run import lifecycle
 from tests.support.executor import ExecutorHarness
 from tests.support.helpers import DEADLINE
 from tests.support.job_rows import temporary_task
@@ -273,3 +275,34 @@ def test_request_of_a_backoff_gives_the_default_delay(caplog):
     assert run_in_worker(raiser(OSError), backoff=backoff) == ("pending", 1, 0)
     assert "uses the default backoff" in caplog.text
     assert Job.objects.get().errors[0]["exception_class"] == "builtins.OSError"
+
+
+def test_request_before_the_task_is_called_is_a_failed_attempt(monkeypatch):
+    def rebuild_arguments(*args):
+        raise Snooze(600)  # As a validator of an argument's class might.
+
+    monkeypatch.setattr(lifecycle, "may_have_annotated_values", lambda *_: True)
+    monkeypatch.setattr(lifecycle, "rebuild_arguments", rebuild_arguments)
+    with temporary_task(lambda value: None, name="tests.work") as task:
+        task.dispatch(1)
+        assert [run.word for run in run_jobs(raises=False)] == ["failed"]
+    assert Job.objects.get().errors[0]["exception_class"].endswith("Snooze")
+
+
+def test_eager_job_that_is_discarded_raises_at_dispatch_but_not_in_a_command(settings):
+    settings.LEASEQUEUE = {"IMMEDIATE": "eager"}
+    with temporary_task(raiser(Discard), name="tests.work", takes_context=True) as task:
+        with pytest.raises(Discard):
+            task.dispatch()
+        call_command("jobs", "dispatch", "tests.work")
+    assert list(Job.objects.values_list("status", flat=True)) == ["failed"] * 2
+
+
+def test_direct_call_passes_the_request_to_the_calling_job():
+    with temporary_task(raiser(Snooze, 600), name="tests.inner") as inner:
+
+        def work(context):
+            with suppress(Exception):
+                inner(None)
+
+        assert run_in_worker(work) == ("pending", 0, 0)

@@ -5,9 +5,12 @@ from unittest import mock
 
 import pytest
 
+from django_leasequeue import Discard, Retry, Snooze
 from django_leasequeue.exceptions import JobSuspended
+from django_leasequeue.outcomes import Released
 from django_leasequeue.worker.interruption import sigterm
 from django_leasequeue.worker.stopping import StopState
+from tests.support.task_runs import make_claimed_job, make_context, run
 
 
 def test_stalled_process_still_waits_for_its_signal_handler(monkeypatch):
@@ -25,3 +28,28 @@ def test_stalled_process_still_waits_for_its_signal_handler(monkeypatch):
     monkeypatch.setattr(sigterm, "_release", mock.Mock(side_effect=JobSuspended))
     with pytest.raises(JobSuspended):
         sigterm.release_on_sigterm(mock.Mock(has_programs=True), context, ValueError())
+
+
+@pytest.mark.parametrize(
+    ("error", "is_released"),
+    [
+        (OSError(), True),
+        (Retry(), True),
+        (BaseExceptionGroup("programs", [OSError(), Retry()]), True),
+        (Snooze(0), False),
+        (Discard(), False),
+        (BaseExceptionGroup("programs", [OSError(), Discard()]), False),
+    ],
+    ids=repr,
+)
+def test_sigterm_explains_only_errors_and_retries(monkeypatch, error, is_released):
+    def convert():
+        raise error
+
+    monkeypatch.setattr(sigterm, "end_programs", mock.Mock())
+    job = make_claimed_job(has_programs=True)
+    context = make_context(job)
+    context.stop_state = StopState(wake=lambda: None)
+    context.stop_state.received_sigterm = True
+    outcome = run(convert, job=job, context=context)
+    assert isinstance(outcome, Released) is is_released
