@@ -52,7 +52,7 @@ ALLOWED_ROUTES = {
         f"<int:pk>/{name}/"
         for name in ("cancel", "modify", "release", "remove", "resume", "retry", "run")
     ),
-    *("<int:pk>/signal/", "<int:pk>/stack/"),
+    *("<int:pk>/start_over/", "<int:pk>/signal/", "<int:pk>/stack/"),
 }
 GENERIC_CAUSE = "It is waiting for other jobs or for a free worker."
 

@@ -6,13 +6,13 @@ changed. `action_descriptions` defines the individual actions.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
 from typing import Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.contrib.admin.models import DELETION, LogEntry
+from django.contrib.admin.models import LogEntry
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest
 from django.db import DatabaseError, connections, router
@@ -20,6 +20,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.actions.action_descriptions import (
@@ -29,15 +30,22 @@ from django_leasequeue.admin.actions.action_descriptions import (
     REMOVE_ACTION,
     RETRY_ACTION,
     RUN_NOW_ACTION,
+    START_OVER_ACTION,
     JobAction,
     JobIdsByOutcome,
 )
 from django_leasequeue.admin.actions.cancel_form import JobCancelForm
 from django_leasequeue.admin.actions.change_form import JobChangeForm
+from django_leasequeue.admin.actions.retry_selection import (
+    find_outdated_ids,
+    find_unnamed_cancelled_ids,
+)
 from django_leasequeue.admin.base import (
     AnnotatedJob,
     ReadOnlyAdmin,
+    can_view_summaries,
     get_admin_user_label,
+    get_job_table,
     logger,
     user_has_perm,
 )
@@ -45,20 +53,36 @@ from django_leasequeue.admin.errors.cause_descriptions import describe_selected_
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.actions.change import ChangeRequest
+from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
 from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.wording import only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
+from django_leasequeue.steps.reports import describe_loops
+from django_leasequeue.steps.resuming import (
+    list_completed_step_names,
+    list_jobs_with_steps,
+)
 from django_leasequeue.tasks.origins import dispatched_by
-from django_leasequeue.workflows import followers
+from django_leasequeue.workflows import dependencies, followers
+from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
 # Maximum number of jobs that one action changes. It equals the size limit of the job list.
 MAX_JOBS_PER_ACTION = 10_000
 # Maximum number of entries in a summary: job ids in a result message, or rows in the
 # confirmation page's table of tasks.
 MAX_ITEMS_IN_SUMMARY = 20
+
+# What the confirmation page says about the jobs that a retry in the list leaves out.
+_UNNAMED_EFFECT = gettext_lazy(
+    "not retried, except as a follower: select it, or filter the list by its status"
+)
+_OUTDATED_EFFECT = gettext_lazy(
+    "not changed: it expired or was replaced by a newer job, so it can only be retried on "
+    "its own page"
+)
 
 ActionForm = JobCancelForm | JobChangeForm
 
@@ -95,6 +119,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         RUN_NOW_ACTION,
         MODIFY_ACTION,
         RELEASE_ACTION,
+        START_OVER_ACTION,
         REMOVE_ACTION,
     )
     actions = tuple(verb.name for verb in verbs)
@@ -106,6 +131,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
     has_run_permission = _make_permission_check("run_job")
     has_modify_permission = _make_permission_check("modify_job")
     has_release_permission = _make_permission_check("release_job")
+
+    def has_start_over_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may start jobs over, which is a kind of retry."""
+        return self.has_retry_permission(request)
 
     def has_remove_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may delete jobs with the "remove" action.
@@ -127,6 +156,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
     run = _make_changelist_action(RUN_NOW_ACTION)
     modify = _make_changelist_action(MODIFY_ACTION)
     release = _make_changelist_action(RELEASE_ACTION)
+    start_over = _make_changelist_action(START_OVER_ACTION)
     remove = _make_changelist_action(REMOVE_ACTION)
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Job]) -> None:
@@ -171,6 +201,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
         jobs_by_id, is_truncated, is_partial = self._fetch_selected_jobs(
             request, queryset
         )
+        unnamed = find_unnamed_cancelled_ids(request, job_action, jobs_by_id)
+        ids = [pk for pk in jobs_by_id if pk not in unnamed]
+        outdated = find_outdated_ids(job_action, ids)
+        skipped = dict.fromkeys(unnamed, _UNNAMED_EFFECT)
+        skipped |= dict.fromkeys(outdated, _OUTDATED_EFFECT)
         return self._render_confirmation(
             request,
             job_action,
@@ -178,12 +213,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
             form=form or self._get_action_form(request, job_action, [*jobs_by_id]),
             is_truncated=is_truncated,
             is_partial=is_partial,
+            skipped=skipped,
             back_url=request.get_full_path(),
             hidden_fields={
                 "action": job_action.name,
                 "select_across": "1",
                 ACTION_CHECKBOX_NAME: str(next(iter(jobs_by_id), "")),
-                "jobs": ",".join(map(str, jobs_by_id)),
+                "jobs": ",".join(map(str, ids)),
                 **_build_claim_counts_hidden_field(
                     job_action, {pk: row.claims for pk, row in jobs_by_id.items()}
                 ),
@@ -235,10 +271,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
             {
                 "label": job_action.label,
                 "url": self._url(f"job_{job_action.name}", job.pk),
-                "deletes": job_action.log_entry_action_flag == DELETION,
+                "dangerous_name": job_action.is_dangerous and job_action.name,
             }
             for job_action in self.verbs
-            if job.status in job_action.action.allowed_statuses
+            if job.status in job_action.allowed_statuses
             and job_action.is_applicable_to_job(job)
             and self._has_action_permission(request, job_action)
         ]
@@ -267,7 +303,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
                     job_action, {pk: job.claims}
                 ),
             )
-        if pk in self._run_action(request, job_action, [pk], form).get("removed", ()):
+        # Like Job.retry(), a job's own page retries it even if it is outdated.
+        options: dict[str, Any] = {"outdated": True} if job_action.retries_jobs else {}
+        results = self._run_action(request, job_action, [pk], form, **options)
+        if pk in results.get("removed", ()):
             back_url = self._url("job_changelist")
         return HttpResponseRedirect(back_url)
 
@@ -316,6 +355,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         back_url: str,
         is_truncated: bool = False,
         is_partial: bool = False,
+        skipped: Mapping[int, Any] | None = None,
         subtitle: Job | None = None,
         hidden_fields: dict[str, Any] | None = None,
     ) -> TemplateResponse:
@@ -326,19 +366,26 @@ class JobActionsAdmin(ReadOnlyAdmin):
         - `is_truncated`: more jobs match than one action can include.
         - `is_partial`: the search covered only part of the table, so more jobs may
           match.
+
+        `skipped` describes the effect on each job that is left out despite its status.
         """
+        skipped = skipped or {}
+        unknown = _("not changed: its status is from a newer release")
+        effects = job_action.effect_descriptions_by_status
         status_counts = Counter(job.status for job in jobs_by_id.values())
+        effect_counts = Counter(
+            (job.status, skipped.get(pk)) for pk, job in jobs_by_id.items()
+        )
         changeable_ids = [
             pk
             for pk, job in jobs_by_id.items()
-            if job.status in job_action.action.allowed_statuses
+            if job.status in job_action.allowed_statuses and pk not in skipped
         ]
         task_counts = Counter(
             (jobs_by_id[pk].task, jobs_by_id[pk].queue) for pk in changeable_ids
         ).most_common()
         order = [*(value for value in Status.values if value in status_counts)]
         order += sorted(status_counts.keys() - set(order))
-        unknown = _("not changed: its status is from a newer release")
         if job_action is CANCEL_ACTION and not status_counts[Status.RUNNING]:
             form = None
         crumbs = self._get_breadcrumbs(subtitle)
@@ -349,12 +396,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "rows": [
                 {
                     "status": display.render_status_badge(status),
-                    "count": status_counts[status],
-                    "effect": job_action.effect_descriptions_by_status.get(
-                        status, unknown
-                    ),
+                    "count": count,
+                    "effect": effect or effects.get(status, unknown),
                 }
-                for status in order
+                for (status, effect), count in sorted(
+                    effect_counts.items(),
+                    key=lambda item: (order.index(item[0][0]), bool(item[0][1])),
+                )
             ],
             "changeable_count": len(changeable_ids),
             "suspended_warning": job_action is RUN_NOW_ACTION
@@ -372,21 +420,33 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "hidden_fields": (hidden_fields or {}).items(),
             "back_url": back_url,
             **describe_selected_causes(self, request, changeable_ids),
-            **self._get_extra_confirmation_context(
-                request, job_action, changeable_ids, subtitle
-            ),
         }
+        if job_action.retries_jobs and changeable_ids:
+            context |= self._describe_retry(request, job_action, changeable_ids)
         return TemplateResponse(request, "admin/leasequeue/job/confirm.html", context)
 
-    def _get_extra_confirmation_context(
-        self,
-        request: HttpRequest,
-        job_action: JobAction,
-        ids: list[int],
-        job: Job | None,
+    def _describe_retry(
+        self, request: HttpRequest, job_action: JobAction, ids: list[int]
     ) -> dict[str, Any]:
-        """Return more context for confirming an action. `job` is None in the change list."""
-        return {}
+        """Return the context of job/retry_notices.html for retrying these jobs."""
+        rows, limit = get_job_table(), MAX_ITEMS_IN_SUMMARY
+        context: dict[str, Any] = {
+            "starts_over": job_action is START_OVER_ACTION,
+            # The list skips outdated jobs, so only a job's own page includes one.
+            "is_outdated": len(ids) == 1 and find_outdated_jobs(rows, ids),
+            "has_cancelled_followers": can_view_summaries(self.admin_site, request)
+            and dependencies.get_cancelled_dependent_ids(rows, ids, 1),
+            "warnings": describe_resume_warnings(rows, ids),
+        }
+        if context["starts_over"] and (ids := list_jobs_with_steps(rows, ids)):
+            context["jobs_with_steps"] = summarize_ids(ids)
+            # A step's name may contain the task's data.
+            if self.has_see_arguments_permission(request):
+                context["step_names"] = [
+                    *describe_loops(rows, ids[:limit], limit),
+                    *list_completed_step_names(rows, ids[:limit], limit),
+                ]
+        return context
 
     def _run_action(
         self,
@@ -396,17 +456,18 @@ class JobActionsAdmin(ReadOnlyAdmin):
         form: ActionForm | None,
         matching: QuerySet[Job] | None = None,
         error_filter: ErrorFilter | None = None,
+        **options: Any,
     ) -> JobIdsByOutcome:
         """Run the action, log each changed job, and show the user the result.
 
         `matching` is the filtered queryset of the change list. Jobs that no longer
-        match it or `error_filter` are skipped. Return the job ids grouped by outcome,
-        such as "cancelled".
+        match it or `error_filter` are skipped. `options` are passed to the action's
+        method. Return the job ids grouped by outcome, such as "cancelled".
         """
         results: JobIdsByOutcome = {}
         rescheduled: list[Job] = []
         alias = router.db_for_write(Job)
-        options = {} if form is None else form.changes
+        options |= {} if form is None else form.changes
         if job_action.skips_jobs_restarted_since_page_load:
             options["claims"] = parse_claim_count_by_job_id(
                 request.POST.get("runs", "")
@@ -418,14 +479,22 @@ class JobActionsAdmin(ReadOnlyAdmin):
             options["let_expire"] = True
         id_batches = (
             retry.split_into_retry_batches(table, ids)
-            if job_action is RETRY_ACTION
+            if job_action.retries_jobs
             else list(sorted_id_batches(ids))
         )
-        busy: set[int] = set()
+        selected, busy = set(ids), set[int]()
         for index, (batch, may_wait) in enumerate(iter_batches(id_batches, busy)):
             rows = self.get_queryset(request).using(alias).order_by()
-            jobs = {job.pk: job for job in rows.filter(pk__in=batch).only("task")}
+            rows = rows.filter(pk__in=batch).only("task", "status")
+            jobs = {job.pk: job for job in rows}
+            skipped: JobIdsByOutcome = {}
             chosen: QuerySet[Job] = table.filter(pk__in=[*jobs])
+            if job_action.skips_succeeded_jobs:
+                # As a filter, this also spares a job that succeeds during the action.
+                chosen = chosen.exclude(status=Status.SUCCEEDED)
+                skipped["succeeded"] = dict.fromkeys(
+                    pk for pk, job in jobs.items() if job.status == Status.SUCCEEDED
+                )
             if matching is not None:
                 still_matching = matching.using(alias).order_by().filter(pk__in=batch)
                 chosen = chosen.filter(pk__in=still_matching.values("pk"))
@@ -443,6 +512,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 logger.exception("Not all jobs could be changed (%s).", job_action.name)
                 results["refused"] = dict.fromkeys(chain(batch, *id_batches[index:]))
                 break
+            batch_results |= skipped
+            if job_action.retries_jobs:
+                self._separate_followers(request, batch_results, jobs, selected)
             batch_results["unmatched"] = dict.fromkeys(
                 set(jobs).difference(*batch_results.values())
             )
@@ -457,6 +529,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 if only_reschedules(outcome, options):
                     rescheduled += changed
         results["busy"] = dict.fromkeys(busy)
+        retried = {*results.get("retried", ()), *results.get("followers", ())}
+        for outcome in results.keys() - {"retried", "followers"}:
+            # A selected follower may have come back with another batch.
+            for pk in retried.intersection(results[outcome]):
+                del results[outcome][pk]
         self._show_result_messages(request, job_action, results)
         if warning := _get_suspended_jobs_warning(rescheduled):
             self.message_user(request, warning, messages.WARNING)
@@ -467,12 +544,31 @@ class JobActionsAdmin(ReadOnlyAdmin):
             self.message_user(
                 request, text % {"jobs": format_job_ids(lost)}, messages.WARNING
             )
-        if "retried" in results and "refused" not in results:
-            cancelled = followers.get_dependents_still_cancelled(
-                table, results["retried"]
-            )
+        if retried and "refused" not in results:
+            cancelled = followers.get_dependents_still_cancelled(table, retried)
             self._warn_about_cancelled_dependents(request, cancelled)
         return results
+
+    def _separate_followers(
+        self,
+        request: HttpRequest,
+        results: JobIdsByOutcome,
+        jobs: dict[int, Job],
+        selected: set[int],
+    ) -> None:
+        """Give the followers that a retry has brought back an outcome of their own.
+
+        `jobs` has the jobs of the batch. Add the followers that the user may see to it,
+        and remove the others from `results`.
+        """
+        rows = self.get_queryset(request).using(get_job_table().db).order_by()
+        others = set[int]().union(*results.values()) - jobs.keys()
+        for batch in sorted_id_batches(others):
+            jobs |= {job.pk: job for job in rows.filter(pk__in=batch).only("task")}
+        for outcome, ids in results.items():
+            results[outcome] = {pk: ids[pk] for pk in ids if pk in jobs}
+        retried = results.get("retried", {})
+        results["followers"] = {pk: retried.pop(pk) for pk in retried.keys() - selected}
 
     def _log_changed_jobs(
         self, request: HttpRequest, job_action: JobAction, outcome: str, jobs: list[Job]
@@ -563,6 +659,25 @@ def format_job_ids(ids: dict[int, int | None]) -> str:
     return _("%(jobs)s and %(count)d more") % {
         "jobs": text,
         "count": len(ids) - MAX_ITEMS_IN_SUMMARY,
+    }
+
+
+def describe_resume_warnings(
+    rows: QuerySet[Job], ids: Collection[int]
+) -> list[tuple[str, Any]]:
+    """Return each warning of other apps about running these jobs again, with its jobs."""
+    warnings = get_resume_warnings(rows, ids)
+    return [(_(text), summarize_ids(jobs)) for text, jobs in warnings.items()]
+
+
+def summarize_ids(ids: Collection[int]) -> dict[str, Any] | None:
+    """Return the template context of job/id_links.html, or None if there are no ids."""
+    if not ids:
+        return None
+    return {
+        "count": len(ids),
+        "first": [str(pk) for pk in sorted(ids)[:MAX_ITEMS_IN_SUMMARY]],
+        "more": max(0, len(ids) - MAX_ITEMS_IN_SUMMARY),
     }
 
 

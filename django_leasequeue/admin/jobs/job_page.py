@@ -322,8 +322,8 @@ def timeline(job: AnnotatedJob) -> str:
 def steps(job: AnnotatedJob) -> Any:
     """Render the job's steps (parts of the task whose results are stored) as a table.
 
-    The oldest step comes first. Steps from before the job was last rerun or manually
-    retried are left out.
+    The oldest step comes first. Steps from before the job was last rerun or started
+    over are left out.
     """
     round_steps = get_current_round_steps(job)
     if not round_steps:
@@ -380,7 +380,7 @@ def _build_step_row(job: AnnotatedJob, step: Any) -> dict[str, Any]:
 
 
 def get_current_round_steps(job: AnnotatedJob) -> list[Step]:
-    """Return the newest ordinary steps since the job was last rerun or manually retried."""
+    """Return the newest ordinary steps of the job's current round."""
     newest = get_recent_steps(job)[:MAX_SHOWN_STEPS]
     return [step for step in newest if step.round == job.round and not step.kind]
 
@@ -395,7 +395,7 @@ def get_current_long_steps(job: AnnotatedJob) -> list["StepWithResultPrefix"]:
 
 
 def get_recent_steps(job: AnnotatedJob) -> list["StepWithResultPrefix"]:
-    """Return the job's most recent steps, including those from before a rerun or manual retry.
+    """Return the job's most recent steps, including those of earlier rounds.
 
     The result is cached on the instance.
     """

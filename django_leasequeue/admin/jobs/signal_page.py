@@ -20,15 +20,15 @@ from django_leasequeue.admin.base import (
     logger,
     user_has_perm,
 )
+from django_leasequeue.admin.jobs.job_page import get_current_long_steps
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.dispatch.immediate import continue_if_immediate
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
 from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs
-from django_leasequeue.models import Job
-from django_leasequeue.states import FINAL
+from django_leasequeue.states import FINAL, StepKind
 from django_leasequeue.steps.lookups import MAX_PREFIXED_NAME_LENGTH
-from django_leasequeue.steps.reports import load_awaited_signals
+from django_leasequeue.steps.reports import load_awaited_signals, remove_kind_prefix
 from django_leasequeue.steps.send_signal import send_signal
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.values import serialization
@@ -36,6 +36,7 @@ from django_leasequeue.utils.parsing import parse_json
 
 _TITLE = _("Send signal")
 _FINISHED_MESSAGE = _("The job has finished, so it can't receive a signal.")
+_TOO_LATE_MESSAGE = _("The signal was not sent, since the wait for it has timed out.")
 _RESTARTED_MESSAGE = _(
     "The signal was not sent, since the job was restarted after this form was opened."
 )
@@ -137,7 +138,11 @@ class SignalPageAdmin(JobActionsAdmin):
         return TemplateResponse(request, template, context).render()
 
     def _send_signal(
-        self, request: HttpRequest, job: Job, form: SignalForm, awaited: list[str]
+        self,
+        request: HttpRequest,
+        job: AnnotatedJob,
+        form: SignalForm,
+        awaited: list[str],
     ) -> tuple[Any, int]:
         """Send the form's signal, and return the message for the user and its level."""
         name, value = form.cleaned_data["name"], form.cleaned_data["value"]
@@ -158,8 +163,11 @@ class SignalPageAdmin(JobActionsAdmin):
         except SignalRefused as error:
             if rows.filter(pk=job.pk, round__gt=job.round).exists():
                 return _RESTARTED_MESSAGE, messages.ERROR
-            is_finished = job.status in FINAL
-            return _FINISHED_MESSAGE if is_finished else str(error), messages.ERROR
+            if job.status in FINAL:
+                return _FINISHED_MESSAGE, messages.ERROR
+            if _has_timed_out(job, name):
+                return _TOO_LATE_MESSAGE, messages.ERROR
+            return str(error), messages.ERROR
         if not is_sent:
             text = _(
                 "The job already has the signal “%(name)s”, and keeps its first value."
@@ -173,3 +181,13 @@ class SignalPageAdmin(JobActionsAdmin):
             "The signal “%(name)s” was stored, but the job is not waiting for that name now."
         )
         return text % {"name": name}, messages.WARNING
+
+
+def _has_timed_out(job: AnnotatedJob, name: str) -> bool:
+    """Return whether the job, which lacks this signal, has stopped waiting for it."""
+    return any(
+        step.kind == StepKind.SIGNAL
+        and step.ended_at
+        and remove_kind_prefix(step.name) == name
+        for step in get_current_long_steps(job)
+    )

@@ -111,21 +111,8 @@ def test_terminating_needs_the_permission_to_release(
     assert request.data.get("terminate", False) is may_release
 
 
-def test_retry_lists_followers_that_stay_cancelled(admin_client):
-    first = JobFactory(failed=True)
-    second = Job.objects.dispatch("tests.tasks.add", [1, 2], after=first).job
-    third = Job.objects.dispatch("tests.tasks.add", [1, 2], after=second).job
-    Job.objects.start_after_groups()
-    assert f"retry them too: {second.pk}, {third.pk}." in perform_action(
-        admin_client, "retry", first
-    )
-    assert f"did not succeed: {third.pk}." in perform_action(
-        admin_client, "retry", third
-    )
-
-
 def test_retry(admin_client):
-    """Only finished jobs are retried, and dedup id conflicts are reported.
+    """Only failed and cancelled jobs are retried, and dedup id conflicts are reported.
 
     The status is checked in the UPDATE itself.
     """
@@ -140,20 +127,21 @@ def test_retry(admin_client):
         ["Failed", "2"],
         ["Cancelled", "1"],
     ]
-    assert 'value="Retry: 4 jobs"' in html
+    assert 'value="Retry: 3 jobs"' in html
     html = confirm_action(admin_client, html)
-    assert "3 jobs will be retried." in html
+    assert "2 jobs will be retried." in html
+    assert f"since it has succeeded: {jobs['succeeded'].pk}." in html
     assert f"a predecessor: {late.pk} (job {newer.pk} has it)." in html
     both = f"{jobs['pending'].pk}, {jobs['leased'].pk}"
     assert (
         f"2 jobs were not changed, since they are pending or running: {both}."
     ) in html
     assert [*job_statuses()] == [
-        *["pending", "running", "pending", "pending", "pending"],
+        *["pending", "running", "succeeded", "pending", "pending"],
         *["failed", "pending"],
     ]
     assert log_entries() == [
-        (jobs[state].pk, "Requeued.") for state in ("succeeded", "failed", "cancelled")
+        (jobs[state].pk, "Requeued.") for state in ("failed", "cancelled")
     ]
 
 
@@ -301,12 +289,12 @@ def test_changing_arguments_requires_permission_to_view_them(client, user):
 
 
 def test_retry_submitted_twice_retries_once(admin_client):
-    """Two confirmation forms opened for the same job start only one new round."""
+    """Two confirmation forms opened for the same job retry it only once."""
     job = JobFactory(failed=True)
     forms = [request_action(admin_client, "retry", job) for _ in range(2)]
     assert "1 job will be retried." in confirm_action(admin_client, forms[0])
     assert "since it is pending or running" in confirm_action(admin_client, forms[1])
-    assert Job.objects.get().round == job.round + 1
+    assert [event.kind for event in job.timeline()].count("retried") == 1
     assert len(log_entries()) == 1
 
 
@@ -355,7 +343,9 @@ def test_job_page_action_buttons(admin_client, django_capture_on_commit_callback
     for state, job in create_job_per_state().items():
         html = get_job_page(admin_client, job)
         verb = "cancel" if state in ("pending", "leased") else "retry"
-        other = {"cancel": "retry", "retry": "cancel"}[verb]
+        other = "cancel" if verb == "retry" else "retry"
+        if state == "succeeded":
+            verb, other = "start_over", "retry"
         url = f"{JOBS}{job.pk}/{verb}/"
         assert f'href="{url}"' in html
         assert f"{job.pk}/{other}/" not in html
@@ -371,6 +361,7 @@ def test_job_page_action_buttons(admin_client, django_capture_on_commit_callback
         messages = {
             "pending": "1 job was cancelled.",
             "leased": "1 running job was asked",
+            "succeeded": "1 job will start over.",
         }
         assert (
             messages.get(state, "1 job will be retried.") in response.content.decode()
@@ -466,7 +457,8 @@ def test_query_count_does_not_grow_with_selection(admin_client, action):
     # two statements that change and restore the planner settings on PostgreSQL.
     assert sizes[0][0] == sizes[1][0] <= (21 if action == "retry" else 17)
     # SQLite can insert only a few hundred log entries per statement.
-    assert abs(sizes[1][1] - sizes[0][1]) <= 4 and sizes[1][1] <= 31
+    assert abs(sizes[1][1] - sizes[0][1]) <= 4
+    assert sizes[1][1] <= (37 if action == "retry" else 31)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -498,7 +490,7 @@ def test_view_permission_does_not_allow_actions(client, user):
     delayed = JobFactory(scheduled=True)
     running = JobFactory(leased=True)
     for target, verb in (
-        *((job, "cancel"), (failed, "retry"), (delayed, "run")),
+        *((job, "cancel"), (failed, "retry"), (failed, "start_over"), (delayed, "run")),
         *((job, "modify"), (running, "release"), (job, "remove")),
     ):
         before = row(target)

@@ -86,7 +86,7 @@ def test_form_that_is_overtaken_sends_nothing(admin_client, admin_user, rival):
             send(admin_client, job, value="2")
         else:
             job.cancel()
-            job.retry()
+            job.retry(keep_steps=False)
         pause.resume()
     values, message = (
         ([2], "keeps its first value") if rival == "form" else ([], "was restarted")
@@ -105,11 +105,15 @@ def test_signal_before_the_first_run(admin_client):
     assert job.steps.get().result == ""
 
 
-def test_late_signal_is_kept_with_a_warning(admin_client):
+def test_late_signal_is_refused(admin_client):
     with job_of(ask_every_other_day) as job:
         advance(job, through=1.5 * DAY)
-        assert "not waiting for that name" in send(admin_client, job, value="7").text
-        assert advance(job, through=3 * DAY).result == 7
+        html = send(admin_client, job, value="7").text
+        assert "not sent, since the wait for it has timed out" in html
+        assert log_entries() == []
+        advance(job, through=2.5 * DAY)
+        assert "“approval” was sent" in send(admin_client, job, value="8").text
+        assert advance(job).result == 8
 
 
 def test_refusals(order_task, admin_client):

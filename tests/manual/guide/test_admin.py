@@ -55,7 +55,7 @@ def test_token_reaches_the_task_but_not_the_support_team(manual, client, mailout
     url = reverse("admin:leasequeue_job_change", args=[job.pk])
     html = client.get(url).content.decode()
     assert "ann@example.com" in html
-    assert f"/{job.pk}/retry/" in html
+    assert f"/{job.pk}/start_over/" in html
     assert "k7Qx92mf" not in html
 
 

@@ -35,7 +35,7 @@ def test_resume_from_the_command_line(page, mailoutbox):
 
 def test_resume_in_the_admin(page, mailoutbox, admin_client):
     fail_first_job(page)
-    for path in ("1/change/", "group/?label=index:1"):
+    for path in ("3/change/", "group/?label=index:1"):
         assert "Resume workflow" in admin_client.get(JOBS + path).text
     url = f"{JOBS}group/resume/?label=index:1"
     html = admin_client.get(url).text
@@ -45,11 +45,10 @@ def test_resume_in_the_admin(page, mailoutbox, admin_client):
     assert_workflow_completes(mailoutbox)
 
 
-def test_retry_leaves_the_report_cancelled_until_a_resume(page):
+def test_retry_brings_the_report_back(page, mailoutbox):
     fail_first_job(page)
     Job.objects.get(pk=1).retry()
-    assert [run.job_id for run in run_jobs()] == [1]
-    assert Job.objects.group("index:1").resume().retried == {3}
+    assert_workflow_completes(mailoutbox)
 
 
 def test_report_can_run_despite_a_failure(page, mailoutbox):

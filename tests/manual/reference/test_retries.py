@@ -40,7 +40,7 @@ def test_backoff_table():
             assert cell == f"{last} ({total})"
 
 
-def test_the_key_lasts_until_a_manual_retry(manual):
+def test_the_key_lasts_until_the_job_starts_over(manual):
     shop = manual("reference/retries.md").shop
     append_to_module("tasks", CHARGE_TASK)
     charge = shop.payments.charge
@@ -48,7 +48,7 @@ def test_the_key_lasts_until_a_manual_retry(manual):
     job = shop.tasks.charge.dispatch().job
     with simulate_crash():
         run_jobs(through=60, raises=False)
-    job.resume(keep_steps=True)
+    job.retry()
     run_jobs(through=60)
     job.retry()
     run_jobs()
