@@ -6,7 +6,13 @@ from difflib import ndiff
 
 import pytest
 
-from tests.programs.execution import FAULT_KINDS, Fault, run_in_queue, run_straight
+from tests.programs.execution import (
+    FAULT_KINDS,
+    OUTAGES,
+    Fault,
+    run_in_queue,
+    run_straight,
+)
 
 MAX_SHRINK_TRIALS = 300
 
@@ -20,13 +26,13 @@ def check(source, fault):
     return actual
 
 
-def list_single_faults(report):
+def list_single_faults(report, kinds=FAULT_KINDS):
     """Return each kind of fault at each call that a job made, and at its first repetition."""
     return [
         Fault(kind, label, visit)
         for label, visits in sorted(report.shop.visits.items())
         for visit in range(1, min(visits, 2) + 1)
-        for kind in FAULT_KINDS
+        for kind in kinds
         if kind != "pause" or (label.startswith("read") and visit == 1)
     ]
 
@@ -59,13 +65,13 @@ def compare(source, fault, expected, actual):
 def _in_any_order(log, fault):
     calls = [f"{work.label} {work.values}" for work in log]
     # A crash may repeat a step. Only the writes of atomic steps must happen once.
-    return sorted(set(calls) if fault.kind == "crash" else calls)
+    return sorted(set(calls) if fault.may_repeat_work else calls)
 
 
 def _in_order(log, fault):
-    if fault.kind == "crash":
+    if fault.may_repeat_work:
         return []
-    if fault.kind in ("retry", "resume"):
+    if fault.kind in OUTAGES:
         # An outage runs `finally` blocks early, as it would in plain Python.
         return [work for work in log if not work.label.startswith("cleanup")]
     return log
@@ -76,7 +82,7 @@ def diff(subject, expected, actual):
         return None
     lines = ndiff(list(map(repr, expected)), list(map(repr, actual)))
     details = "\n".join(line for line in lines if not line.startswith("?"))
-    return f"{subject} differs (- straight, + queue).", details
+    return f"{subject} differs (- oracle, + queue).", details
 
 
 def shrink(source, fault, difference, try_candidate):
@@ -123,12 +129,8 @@ def _simplify(source):
 
 
 def _get_replacements(statement):
-    # Without these, a program could swallow an outage or pass a variable to later items.
-    is_reset = isinstance(getattr(statement, "value", None), ast.Constant)
-    if is_reset or isinstance(statement, ast.Pass | ast.Raise | ast.Break):
-        return []
-    # Without its fallback, a caught error would no longer follow the rules for retries.
-    if isinstance(statement, ast.Expr) and "settle" in ast.unparse(statement):
+    # Without these, a program could swallow an outage or never leave a loop.
+    if isinstance(statement, ast.Pass | ast.Raise | ast.Break):
         return []
     bodies = [getattr(statement, field, None) for field in ("body", "orelse")]
     return [[], *filter(None, bodies)]

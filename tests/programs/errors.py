@@ -41,6 +41,10 @@ class Throttled(Exception):
         self.seconds = seconds
 
 
+class Found(Exception):
+    """Raised by the function of a loop to leave the loop early."""
+
+
 def _create_local_class():
     class NoSuchKey(Exception):
         """Can't be imported, like the errors that some API clients create at run time."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import date
 from inspect import iscoroutinefunction
 from typing import NamedTuple
@@ -13,8 +13,8 @@ from asgiref.sync import async_to_sync
 from django.db import transaction
 from django.utils import timezone
 
-from django_leasequeue import task
-from django_leasequeue.exceptions import SignalTimeout
+from django_leasequeue import Retry, task
+from django_leasequeue.exceptions import SignalRefused, SignalTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
@@ -38,26 +38,34 @@ from tests.programs.shop import (
 )
 from tests.programs.straight import StraightContext
 
-FAULT_KINDS = ["pause", "shutdown", "retry", "resume", "crash"]
+SIMULATIONS = {"shutdown": simulate_shutdown, "crash": simulate_crash}
+INTERRUPTIONS = ["pause", *SIMULATIONS, "lost lease"]
+# After an outage, the job is retried by the worker or by hand.
+OUTAGES = ["retry", "manual retry"]
+FAULT_KINDS = [*INTERRUPTIONS, *OUTAGES]
 MAX_RUNS = 500
-# The task is defined in the program's module, because the queue tells the errors that a
-# task raises itself from those of a library.
-SYNC_TASK = "def run(context): return program(context, shop.enter(context))"
-ASYNC_TASK = (
-    "async def run(context): return await program(context, shop.enter(context))"
-)
+TASK = """
+{}def run(context):
+    with ending():
+        return {}program(context, shop.enter(context))
+def mail(label): pass
+"""
 
 
 class Fault(NamedTuple):
     """A fault at a call of the shop, or at every call if `label` is None.
 
-    `visit` is more than 1 for a fault in code that a later run repeats. "retry" and
-    "resume" are outages, after which the job is retried by the worker or resumed by hand.
+    `visit` is more than 1 for a fault in code that a later run repeats.
     """
 
     kind: str | None = None
     label: str | None = None
     visit: int = 1
+
+    @property
+    def may_repeat_work(self):
+        """Whether the fault can prevent the record of finished work."""
+        return self.kind in ("crash", "lost lease")
 
 
 class Report(NamedTuple):
@@ -70,46 +78,6 @@ class Report(NamedTuple):
     shared_at: int | None = None
 
 
-class FailedCalls:
-    """Tracks the failed calls that a retry may repeat, since the task hasn't moved past them.
-
-    No pause and no other step have followed such a call, or else the call ran in parallel
-    with the outage.
-    """
-
-    def __init__(self):
-        self.repeatable = set()
-        self._unfollowed, self._parallel = set(), set()
-        self._run_has_outage = False
-
-    def add(self, label):
-        self._unfollowed.add(label)
-        if label.endswith("@branch"):
-            self._parallel.add(label)
-            # A parallel call can also fail after the outage that will end the run.
-            if self._run_has_outage:
-                self.repeatable.add(label)
-
-    def note_run(self):
-        self._run_has_outage = False
-
-    def note_call(self, label):
-        # The labels "try1:0" and "try1:1" are two calls of one step.
-        step = label.rpartition(":")[0] if label.startswith("try") else None
-        self._unfollowed = {
-            one for one in self._unfollowed if one.rpartition(":")[0] == step
-        }
-        if not label.endswith("@branch"):
-            self._parallel.clear()
-
-    def note_pause(self):
-        self._unfollowed.clear()
-
-    def note_outage(self):
-        self._run_has_outage = True
-        self.repeatable |= self._unfollowed | self._parallel
-
-
 class QueueShop(Shop):
     """The world of a job, in which signals are real and a fault happens."""
 
@@ -119,11 +87,9 @@ class QueueShop(Shop):
         super().__init__()
         self.fault = fault
         self.outages = 0
-        self.failed_calls = FailedCalls()
 
     def enter(self, context):
         self.context = context
-        self.failed_calls.note_run()
         return self
 
     def _is_due(self, label, *kinds):
@@ -134,38 +100,28 @@ class QueueShop(Shop):
         if self.context.has_crashed:
             raise SimulatedCrash
         self.visits[label] += 1
-        if self.visits[label] == self.fault.visit and self._is_due(
-            label, "retry", "resume"
-        ):
+        if self.visits[label] == self.fault.visit and self._is_due(label, *OUTAGES):
             self.outages += 1
-            self.failed_calls.note_outage()
             raise Outage(label)
 
     def after_work(self, label):
         # A documented limit: if a plain step makes its row stop matching and is not
         # recorded, nothing may show that the row's item has begun.
-        if self.fault.kind == "crash" and label.startswith("mark"):
+        if self.fault.may_repeat_work and label.startswith("mark"):
             return
-        if self.visits[label] == self.fault.visit and self._is_due(
-            label, "crash", "shutdown"
-        ):
-            simulate = (
-                simulate_crash if self.fault.kind == "crash" else simulate_shutdown
-            )
-            with simulate(after="work"):
+        if self.visits[label] != self.fault.visit:
+            return
+        if self._is_due(label, "lost lease"):
+            # simulate_lost_lease() makes a query, which an event loop can't.
+            self.context.lose("as the test asked")
+        elif self._is_due(label, *SIMULATIONS):
+            with SIMULATIONS[self.fault.kind](after="work"):
                 self.context.inject_fault("work", raise_on_crash=True)
 
-    def work(self, label, *args, **kwargs):
-        self.failed_calls.note_call(label)
-        return super().work(label, *args, **kwargs)
-
     def note(self, work, error):
-        if work.label in self.failed_calls.repeatable:
-            self.failed_calls.repeatable.remove(work.label)
-        else:
+        # A retry may call a failed step again. The tests in retries/ check when it does.
+        if not (error and self.outages and work.label in [w.label for w in self.log]):
             super().note(work, error)
-        if error:
-            self.failed_calls.add(work.label)
 
     def look_up(self, label):
         self.before_work(label)
@@ -179,10 +135,12 @@ class QueueShop(Shop):
         if self._is_due(label, "pause"):
             await self.context.asleep(label, 60)
 
-    def answer(self, signal, at_once):
-        super().answer(signal, at_once)
-        if at_once:
-            self.job.signal(signal, self.answers.pop(signal))
+    def send(self, signal, value):
+        try:
+            self.job.signal(signal, value)
+        except SignalRefused:
+            return False
+        return True
 
 
 def coin(*values):
@@ -198,7 +156,16 @@ def keys(item):
 
 
 @contextmanager
-def load(source, shop, filename="/generated/tests/tasks.py"):
+def retry_final_outages():
+    """Retry a step even if its outage has run the step of a `finally` block."""
+    try:
+        yield
+    except (Outage, ExceptionGroup) as error:
+        raise Retry() from error
+
+
+@contextmanager
+def load(source, shop, **names):
     """Yield the namespace of a program. Its rows and tasks are removed afterwards."""
     helpers = [
         asyncio.gather,
@@ -206,14 +173,15 @@ def load(source, shop, filename="/generated/tests/tasks.py"):
         date,
         coin,
         keys,
+        errors.Found,
         Outage,
         SignalTimeout,
     ]
     namespace = {helper.__name__: helper for helper in helpers} | errors.CLASSES
     namespace |= {"__name__": "tests.tasks", "DAY": DAY, "shop": shop}
-    entry = ASYNC_TASK if source.startswith("async") else SYNC_TASK
-    module = "\n".join([source, entry, "def mail(label): pass"])
-    exec(compile(module, filename, "exec"), namespace)
+    namespace |= {"ending": nullcontext, **names}
+    words = ("async ", "await ") if source.startswith("async") else ("", "")
+    exec(compile(source + TASK.format(*words), "<program>", "exec"), namespace)
     # Load the project's tasks first, so that they stay registered.
     registry.get_task_names()
     # Steps would be refused inside atomic().
@@ -247,39 +215,45 @@ def run_straight(source):
 
 def run_in_queue(source, fault):
     shop = QueueShop(fault)
-    attempts = 1 if fault.kind == "resume" else MAX_RUNS
-    decorate = task(takes_context=True, max_attempts=attempts)
-    with load(source, shop) as namespace, moving_clock() as clock:
-        job = shop.job = decorate(namespace["run"]).dispatch().job
-        # Unlike run_jobs(), this spends no queries on looking for other jobs.
-        worker = InlineWorker("default", QueueSelection.parse("*", ""))
-        for _ in range(MAX_RUNS):
-            worker.run(worker.claim(job.pk))
-            *_, word, job = worker.runs[-1]
+    attempts = 1 if fault.kind == "manual retry" else MAX_RUNS
+    ending = retry_final_outages if "finally:" in source else nullcontext
+    with load(source, shop, ending=ending) as namespace, moving_clock() as clock:
+        runs, retries = run_job(namespace["run"], shop, attempts), 0
+        for word, job, _ in runs:
             if word == "snoozed":
                 wait_until_due(job, shop, clock)
-            elif word in ("given back", "crashed"):
                 continue
-            elif (
-                word == "succeeded"
-                or not shop.outages
-                or (word == "failed" and attempts > 1)
-            ):
+            # Each outage may end one attempt.
+            can_retry = retries < shop.outages and (word != "failed" or attempts == 1)
+            if word == "succeeded" or not can_retry:
                 break
-            else:
-                # Each outage may end one attempt.
-                shop.outages -= 1
-                if word == "failed":
-                    job.resume(keep_steps=True)
+            retries += 1
+            if word == "failed":
+                job.retry()
         return Report(shop, read_committed(), job.result, job)
+
+
+def run_job(function, shop, attempts):
+    """Dispatch a task, and yield (word, job, outcome) for each run that isn't interrupted."""
+    decorate = task(takes_context=True, max_attempts=attempts)
+    job = shop.job = decorate(function).dispatch().job
+    # Unlike run_jobs(), this spends no queries on looking for other jobs.
+    worker = InlineWorker("default", QueueSelection.parse("*", ""))
+    for _ in range(MAX_RUNS):
+        outcome = worker.run(claimed := worker.claim(job.pk))
+        *_, word, job = worker.runs[-1]
+        if word == "lost":
+            Job.objects.release(claimed.token, death="as the test asked")
+        elif word not in ("given back", "crashed"):
+            yield word, job, outcome
 
 
 def wait_until_due(job, shop, clock):
     """Send the outstanding signals, and move the clock unless one of them wakes the job."""
-    shop.failed_calls.note_pause()
-    while shop.answers:
-        job.signal(*shop.answers.popitem())
-        job.refresh_from_db(fields=["run_at"])
+    for signal, value in list(shop.answers.items()):
+        if shop.send(signal, value):
+            del shop.answers[signal]
+            job.refresh_from_db(fields=["run_at"])
     seconds = max((job.run_at - timezone.now() - clock.ahead).total_seconds(), 0)
     clock.move(seconds + 1)
     shop.day += round(seconds / DAY)

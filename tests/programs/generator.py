@@ -1,7 +1,7 @@
 """Write the source of a random task whose side effects are all in steps.
 
-The programs stay within two limits of `context.each()`: no item leaves a variable for
-later items, and nothing reads ahead.
+No function changes a variable outside of itself, since later runs may skip the function.
+The errors of steps are permanent, and the task catches them. See retries/ for the others.
 """
 
 from itertools import count
@@ -33,7 +33,8 @@ class Scope(NamedTuple):
     values: tuple = ()
     # The errors that an enclosing block catches.
     caught: tuple = ()
-    is_in_loop: bool = False
+    # The statements that can leave the block's own loop or item.
+    jumps: tuple = ()
     is_in_branch: bool = False
 
     def add(self, **tuples):
@@ -131,13 +132,13 @@ class Generator:
             self.write_sleep: 3,
             self.write_answered_wait: 1,
             self.write_failing_step: 6 * bool(scope.caught),
-            self.write_jump: 3 if scope.is_in_loop else 0.5 * (scope.depth > 1),
+            self.write_jump: 3 if scope.jumps else 0.5 * (scope.depth > 1),
         }
         if scope.depth <= MAX_DEPTH and self.remaining > 0:
             can_loop = len(scope.items) < MAX_NESTED_LOOPS
             weights |= {
                 self.write_each: 7 * can_loop,
-                self.write_plain_loop: 1 * can_loop,
+                self.write_plain_loop: 3 * can_loop,
                 self.write_repeated_step: 2 * can_loop,
                 self.write_function: 4,
                 self.write_branch: 2,
@@ -187,15 +188,20 @@ class Generator:
         answered_at = self.pick(0, 1, 1, 2)
         for number in range(self.pick(1, 2, 2, 3)):
             if number == answered_at:
-                lines = [self.ask(scope, signal), *self.look_up(scope), *lines]
+                sent = self.variable("sent")
+                ask = f"{sent} = {self.ask(scope, signal)}"
+                report = self.step("report", scope, "work", sent)
+                lines = [ask, *self.look_up(scope), report, *lines]
             wait = f"{answer} = {self.call('wait_for', signal, 'DAY')}"
             lines = ["try:", *indent([wait]), "except SignalTimeout:", *indent(lines)]
         self.result = answer
         return lines
 
     def write_jump(self, scope):
-        jumps = ["break", "break", "continue"] if scope.is_in_loop else []
-        jump = self.pick(*jumps, f"return str({self.value(scope)})")
+        value = f"str({self.value(scope)})"
+        # An item must not return with a caught error that no step has followed.
+        result = self.step("skip", scope, "work", value) if scope.items else value
+        jump = self.pick(*scope.jumps, f"return {result}")
         return [f"if {self.condition(scope)}:", *indent([jump])]
 
     def write_branch(self, scope):
@@ -204,7 +210,7 @@ class Generator:
 
     def define(self, scope):
         function = self.variable("part")
-        body = self.block(scope._replace(is_in_loop=False), is_final=self.chance(0.5))
+        body = self.block(scope._replace(jumps=()), is_final=self.chance(0.5))
         return function, [f"{self.prefix}def {function}():", *indent(body)]
 
     def write_function(self, scope):
@@ -256,8 +262,14 @@ class Generator:
         return [f"for {turn} in range(3):", *indent(body)]
 
     def write_plain_loop(self, scope):
-        item = self.variable("item")
-        return self.loop(scope, f"for {item} in range(2):", item)
+        """Add up the results of steps, over a list that a step has returned."""
+        item, total = self.variable("item"), self.variable("total")
+        items = self.call("step", self.name("list", scope), "list", "range(3)")
+        inner = scope.add(items=(item,), values=(total,))
+        body = self.block(inner._replace(jumps=("break", "break", "continue")))
+        body += [f"{total} += {self.step('count', inner, 'work', total)}"]
+        self.result = total
+        return [f"{total} = 0", f"for {item} in {items}:", *indent(body)]
 
     def write_each(self, scope):
         key = item = self.variable("item")
@@ -280,29 +292,37 @@ class Generator:
                 change, method = self.pick(*choices), self.pick("step", "atomic_step")
                 word = "mark" if own in change and method == "step" else "change"
                 changes = [self.step(word, inner, *change, method=method)]
-        arguments = ", ".join(
-            [self.name("loop", scope, may_share=True), items, *options]
-        )
-        method = "aeach" if self.is_async else "each"
-        header = f"{self.prefix}for {item} in context.{method}({arguments}):"
-        return self.loop(scope, header, key, changes)
+        function, lines = self.define_item(scope.add(items=(key,)), item, changes)
+        can_leave = any("raise Found" in line for line in lines)
+        # A loop that has raised may be called again under its name.
+        name = self.name("loop", scope, may_share=not (can_leave or scope.caught))
+        call = self.call("each", name, items, function, *options)
+        if not can_leave:
+            return [*lines, call]
+        found = self.result = self.variable("found")
+        lines += [f"{found} = None", "try:", *indent([call]), "except Found as error:"]
+        return [*lines, *indent([f"{found} = error.args[0]"])]
 
-    def loop(self, scope, header, key, changes=()):
-        inner = scope.add(items=(key,))._replace(is_in_loop=True)
-        body = self.block(inner)
+    def define_item(self, scope, item, changes):
+        """Return the name and the lines of a loop's function."""
+        function, prefix = self.variable("handle"), self.prefix
+        work = f"shop.work({self.name('item', scope)})"
+        if not changes and self.chance(0.2):
+            return function, [f"def {function}({item}):", *indent([work])]
+        jumps = (f"raise Found(str({scope.items[-1]}))",) * self.pick(0, 2)
+        scope = scope._replace(jumps=jumps)
+        body = self.block(scope)
         body = self.pick([*changes, *body], [*body, *changes])
-        lines, found = [], None
-        if self.chance(0.35):
-            found = self.variable("found")
-            lines = [f"{found} = None"]
-            value = self.pick(f"str({key})", self.step("choose", inner, "work"))
-            body += [f"if {self.condition(inner)}:"]
-            body += indent([f"{found} = {value}", "break"])
-        lines += [header, *indent(body)]
         if self.chance(0.25):
-            lines += ["else:", *indent(self.block(scope, 1))]
-        self.result = found
-        return lines
+            value = self.step("choose", scope, "work")
+            body += [f"if {self.condition(scope)}:", *indent([f"raise Found({value})"])]
+        if any("except" in line for line in body):
+            body += [self.step("finish", scope, "work")]
+        elif self.chance(0.5):
+            # Nothing can pause after this work, so it needs no step.
+            body += [work]
+        self.result = None
+        return function, [f"{prefix}def {function}({item}):", *indent(body)]
 
     def write_parallel(self, scope):
         """Run two functions at once. No error cancels one, since that would be a race."""

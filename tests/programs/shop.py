@@ -74,7 +74,7 @@ class Shop:
 
     def __init__(self):
         self.log = []
-        self.answers = {}
+        self.answers, self.timeouts = {}, set()
         self.visits = Counter()
 
     def before_work(self, label):
@@ -119,11 +119,25 @@ class Shop:
         return Job.objects.dispatch(MAIL_TASK, args=[label], queue=MAIL_QUEUE)
 
     def ask(self, label, signal, *, at_once):
-        """Have someone send a signal, either at once or when the job next pauses."""
-        self.work(label, action=lambda: self.answer(signal, at_once))
+        """Have someone send a signal, either at once or as soon as the job accepts it.
+
+        Return False if the signal was sent at once, and refused.
+        """
+        return self.work(label, action=lambda: self.answer(signal, at_once))
 
     def answer(self, signal, at_once):
-        self.answers[signal] = crc32(signal.encode()) % 97
+        value = crc32(signal.encode()) % 97
+        if at_once:
+            return self.send(signal, value)
+        self.answers[signal] = value
+        return True
+
+    def send(self, signal, value):
+        """Send a signal, and return whether it was accepted."""
+        if signal in self.timeouts:
+            return False
+        self.answers[signal] = value
+        return True
 
     def rows(self, group):
         return get_table(group).select(group)

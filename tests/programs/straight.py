@@ -9,6 +9,18 @@ from django.db.models import QuerySet
 from django_leasequeue.exceptions import SignalTimeout
 
 
+def iterate(items, chunk_size):
+    """Yield the items or chunks of a loop, except rows that have stopped matching."""
+    original = list(items.order_by("pk") if isinstance(items, QuerySet) else items)
+    if chunk_size:
+        for start in range(0, len(original), chunk_size):
+            yield original[start : start + chunk_size]
+        return
+    for item in original:
+        if not isinstance(items, QuerySet) or items.contains(item):
+            yield item
+
+
 class StraightContext:
     def __init__(self, shop):
         self.shop = shop
@@ -40,20 +52,15 @@ class StraightContext:
     def wait_for(self, name, timeout):
         if name not in self.shop.answers:
             self.shop.day += 1
+            self.shop.timeouts.add(name)
             raise SignalTimeout(0, name)
         self._use(name)
         return self.shop.answers[name]
 
-    def each(self, name, items, batch_size=None, chunk_size=None):
+    def each(self, name, items, function, batch_size=None, chunk_size=None):
         self._use(name)
-        original = list(items.order_by("pk") if isinstance(items, QuerySet) else items)
-        if chunk_size:
-            for start in range(0, len(original), chunk_size):
-                yield original[start : start + chunk_size]
-            return
-        for item in original:
-            if not isinstance(items, QuerySet) or items.contains(item):
-                yield item
+        for item in iterate(items, chunk_size):
+            function(item)
 
     async def astep(self, name, function, *args, **kwargs):
         if not iscoroutinefunction(function):
@@ -73,7 +80,10 @@ class StraightContext:
     async def await_for(self, name, timeout):
         return self.wait_for(name, timeout)
 
-    async def aeach(self, *args, **kwargs):
-        items = self.each(*args, **kwargs)
-        while (item := await sync_to_async(next)(items, None)) is not None:
-            yield item
+    async def aeach(self, name, items, function, batch_size=None, chunk_size=None):
+        self._use(name)
+        if not iscoroutinefunction(function):
+            function = sync_to_async(function)
+        values = iterate(items, chunk_size)
+        while (item := await sync_to_async(next)(values, None)) is not None:
+            await function(item)

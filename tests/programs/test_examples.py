@@ -18,14 +18,16 @@ EXAMPLES = {
     """,
     "row that stops matching before its item ends": """
         def program(context, shop):
-            for row in context.each("rows", shop.rows(1)):
+            def handle(row):
                 context.step(f"mark:{row.pk}", shop.close, f"mark:{row.pk}", 1, pk=row.pk)
                 context.atomic_step(f"book:{row.pk}", shop.book, f"book:{row.pk}")
+            context.each("rows", shop.rows(1), handle)
     """,
     "row that is added between two keys": """
         def program(context, shop):
-            for row in context.each("rows", shop.rows(2)):
+            def handle(row):
                 context.step(f"add:{row.pk}", shop.add_row, f"add:{row.pk}", 2)
+            context.each("rows", shop.rows(2), handle)
     """,
     "failure or crash before a step in a finally block": """
         def program(context, shop):
@@ -39,6 +41,20 @@ EXAMPLES = {
             job, _ = await context.astep("mail", shop.mail, "mail")
             await context.asleep("nap", DAY)
             return job.args
+    """,
+    "total of a plain loop": """
+        def program(context, shop):
+            total = 0
+            for n in context.step("numbers", list, range(2)):
+                total += context.step(f"count:{n}", shop.work, f"count:{n}")
+            return total
+    """,
+    "signal after its wait has timed out": """
+        def program(context, shop):
+            try:
+                context.wait_for("approval", DAY)
+            except SignalTimeout:
+                return context.step("ask", shop.ask, "ask", "approval", at_once=True)
     """,
     "library error between a replayed error and its fallback": """
         def program(context, shop):

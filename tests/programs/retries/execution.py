@@ -1,23 +1,16 @@
-"""Retry a program until it succeeds, with the oracle or through the queue, and compare."""
+"""Retry a program, with the oracle or through the queue, and compare the attempts."""
 
-from contextlib import contextmanager, nullcontext, suppress
+import re
+from contextlib import suppress
+from datetime import timedelta
 from functools import partial
-from inspect import iscoroutinefunction
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from zlib import crc32
 
 import pytest
-from asgiref.sync import async_to_sync
-from tests.support.neutral_guesses import neutral_guesses
 
-from django_leasequeue import task
-from django_leasequeue.exceptions import Snooze
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.testing import moving_clock
-from django_leasequeue.testing.run_jobs import InlineWorker
 from tests.programs.comparison import diff, shrink
-from tests.programs.errors import Declined
 from tests.programs.execution import (
     MAX_RUNS,
     Fault,
@@ -25,130 +18,126 @@ from tests.programs.execution import (
     Report,
     load,
     read_committed,
+    run_job,
     wait_until_due,
 )
 from tests.programs.retries import helpers
-from tests.programs.retries.helpers import Incomplete
 from tests.programs.retries.oracle import OracleContext
-from tests.programs.shop import Outage
 
-OUTAGES = ("retry", "resume")
-FAILURES = (AssertionError, Declined, ExceptionGroup, Incomplete, Outage, Snooze)
-TASK = """
-{}def run(context):
-    with shop.count_attempts():
-        return {}program(context, shop.enter(context))
-"""
+# A program that still fails is compared up to here.
+MAX_ATTEMPTS = 6
+# After these endings, only a manual retry continues the job.
+FINISHED = ("failed", "refused", "cancelled")
+NAMES = {
+    value.__name__: value for value in (Cancel, Discard, Retry, Snooze, suppress)
+} | {name: value for name, value in vars(helpers).items() if name[0] != "_"}
+ASYNC_SPELLING = (
+    r"async |await |\ba(?=step|atomic_step|each|sleep|wait_for|look_up|catch)"
+)
 
 
 class RetryShop(QueueShop):
-    """A shop with transient errors. Its log has the attempt that made each call."""
+    """A shop with transient errors, which keeps the work and the ending of each attempt."""
 
     def __init__(self, fault):
         super().__init__(fault)
-        self.attempt, self.first_attempts = 1, {}
-
-    @contextmanager
-    def count_attempts(self):
-        try:
-            yield
-        except FAILURES:
-            self.attempt += 1
-            raise
+        self.attempts, self.first_attempts, self.keys = [], {}, {}
 
     def note(self, work, error):
-        entry = (self.attempt, *work, error)
         # A crash may repeat a step. Only the writes of atomic steps must happen once.
-        if self.fault.kind != "crash" or entry not in self.log:
-            self.log.append(entry)
+        if not (self.fault.may_repeat_work and work in self.log):
+            self.log.append(work)
 
-    def _get_error(self, label, salt):
-        # Counting calls instead of attempts would let a crash cure the error.
-        retries = self.attempt - self.first_attempts.setdefault(label, self.attempt)
-        needed = [0, 0, 1, 1, 2][crc32(f"{label}{salt}".encode()) % 5]
-        return "Declined" if retries < needed else None
+    def count_retries(self, label):
+        """Return the number of attempts since the first one that asked for this label."""
+        # Counting calls instead of attempts would let a crash cure an error.
+        attempt = len(self.attempts)
+        return attempt - self.first_attempts.setdefault(label, attempt)
 
-    def charge(self, label, salt):
-        return self.work(label, error=self._get_error(label, salt))
+    def _get_error(self, label, failures):
+        if failures is None:
+            failures = [0, 1, 1, 1, 2][crc32(label.encode()) % 5]
+        return "Declined" if self.count_retries(label) < failures else None
 
-    def debit(self, label, salt):
-        return self.book(label, error=self._get_error(label, salt))
+    def charge(self, label, failures=None):
+        """Fail in the first `failures` attempts. By default, that depends on the label."""
+        return self.work(label, error=self._get_error(label, failures))
 
-    def is_stuck(self):
-        """Return whether the last attempts have done nothing."""
-        return self.attempt > (self.log[-1][0] if self.log else 0) + 20
+    def debit(self, label, failures=None):
+        return self.book(label, error=self._get_error(label, failures))
 
+    def end_attempt(self, ending):
+        """Log an attempt. Return whether it did no work, so that the job should start over."""
+        key = self.keys.setdefault(self.context.idempotency_key, len(self.keys))
+        work, self.log = sorted(self.log), []
+        self.attempts.append((ending, f"key {key}", work))
+        return ending in FINISHED and not work
 
-@contextmanager
-def load_task(source, shop, has_file=False):
-    words = ("async ", "await ") if source.startswith("async") else ("", "")
-    with TemporaryDirectory() as directory:
-        path = Path(directory, "tasks.py")
-        if has_file:
-            # Equal code objects would share a cached analysis, whatever their files.
-            source = f"\n{source}"
-            path.write_text(source)
-        with load(source, shop, str(path)) as namespace:
-            namespace.update(helpers=helpers, Incomplete=Incomplete, Snooze=Snooze)
-            exec(TASK.format(*words), namespace)
-            yield namespace["run"]
+    def is_done(self):
+        endings = [ending for ending, *_ in self.attempts]
+        return "succeeded" in endings or len(endings) == MAX_ATTEMPTS
 
 
-def run_oracle(source, fault):
-    # Only a fault that fails an attempt may change the work.
-    shop = RetryShop(fault if fault.kind in OUTAGES else Fault())
+def run_oracle(source, *, by_hand=False):
+    shop = RetryShop(Fault())
     context = OracleContext(shop)
-    with load_task(source, shop) as function:
-        run = async_to_sync(function) if iscoroutinefunction(function) else function
-        while not shop.is_stuck():
-            with suppress(*FAILURES), context.attempt():
-                result = run(context)
-                return Report(shop, read_committed(), result)
-    raise RuntimeError(f"The program never succeeds:\n{source}")
+    names = NAMES | {
+        # A catch-all clause catches errors, but nothing with which a task ends its run.
+        "Exception": helpers.ERRORS,
+        "catch_in_parallel": lambda *steps: context.catch_in_parallel(*steps),
+    }
+    with load(re.sub(ASYNC_SPELLING, "", source), shop, **names) as namespace:
+        while not shop.is_done():
+            ending, result = context.attempt(namespace["run"])
+            if by_hand and ending == "to be retried":
+                ending = "failed"
+            if shop.end_attempt(ending):
+                context = OracleContext(shop)
+        return Report(shop, read_committed(), result)
 
 
-def run_in_queue(source, fault, *, has_file=False, guesses=True):
+def run_in_queue(source, fault, *, by_hand=False):
+    """With `by_hand`, the task has one attempt, and all retries are manual."""
     shop = RetryShop(fault)
-    attempts = 1 if fault.kind == "resume" else MAX_RUNS
-    with (
-        load_task(source, shop, has_file) as function,
-        moving_clock() as clock,
-        nullcontext() if guesses else neutral_guesses(),
-    ):
-        job = task(takes_context=True, max_attempts=attempts)(function).dispatch().job
-        worker = InlineWorker("default", QueueSelection.parse("*", ""))
-        for _ in range(MAX_RUNS):
-            attempt = shop.attempt
-            worker.run(worker.claim(job.pk))
-            *_, word, job = worker.runs[-1]
-            if word == "snoozed":
+    with load(source, shop, **NAMES) as namespace, moving_clock() as clock:
+        runs = run_job(namespace["run"], shop, 1 if by_hand else MAX_RUNS)
+        for ending, job, outcome in runs:
+            # The programs snooze for one second, and sleep or wait for longer.
+            if ending == "snoozed" and outcome.delay != timedelta(seconds=1):
                 wait_until_due(job, shop, clock)
-            elif word not in ("given back", "crashed") and shop.attempt == attempt:
-                break  # The job has succeeded, or has an error that isn't the program's.
-            elif word == "failed":
-                job.resume(keep_steps=True)
-            if shop.is_stuck():
+                continue
+            if (
+                ending == "failed"
+                and "StepRefused" in job.errors[-1]["exception_class"]
+            ):
+                ending = "refused"
+            starts_over = shop.end_attempt(ending)
+            if shop.is_done():
                 break
+            if starts_over:
+                job.retry(keep_steps=False)
+            elif ending in FINISHED:
+                job.retry()
         return Report(shop, read_committed(), job.result, job)
-
-
-def describe(report):
-    return [*report.shop.log, *report.committed, (report.shop.attempt, report.result)]
 
 
 def compare(expected, actual):
     """Return (summary, details) if the reports differ, or else None."""
-    difference = diff("The work", describe(expected), describe(actual))
-    if actual.job.status != "succeeded" and actual.job.errors:
-        error = actual.job.errors[-1]
-        return f"The job ended with {error['exception_class']}.", error["traceback"]
-    return difference
+    return (
+        diff("An attempt", _describe(expected), _describe(actual))
+        or diff("The committed work", expected.committed, actual.committed)
+        or diff("The result", [expected.result], [actual.result])
+    )
+
+
+def _describe(report):
+    return [line for *ending, work in report.shop.attempts for line in (*work, ending)]
 
 
 def check(source, fault, **options):
-    """Fail the test unless the job does the oracle's work. Return the job's report."""
+    """Fail the test unless the job makes the oracle's attempts. Return the job's report."""
     actual = run_in_queue(source, fault, **options)
-    if difference := compare(run_oracle(source, fault), actual):
+    if difference := compare(run_oracle(source, **options), actual):
         try_candidate = partial(_try_candidate, **options)
         source, difference = shrink(source, fault, difference, try_candidate)
         pytest.fail(
@@ -159,7 +148,7 @@ def check(source, fault, **options):
 
 def _try_candidate(source, fault, **options):
     try:
-        expected = run_oracle(source, fault)
+        expected = run_oracle(source, **options)
     except Exception:
         return None  # The program needs the statement that was removed.
     return compare(expected, run_in_queue(source, fault, **options))

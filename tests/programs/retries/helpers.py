@@ -1,27 +1,24 @@
-"""Functions that catch and raise for the programs, from outside of the task's module."""
+"""Functions that catch and raise for the programs."""
 
+import asyncio
 from contextlib import contextmanager
 
 from tests.programs.errors import Declined
 
 
 class Incomplete(Exception):
-    """The error that a program raises for its failed items."""
+    """The error that a program raises by itself."""
 
 
-class Summary:
-    def __init__(self):
-        self.errors = []
-
-    def add(self, error):
-        self.errors.append(error)
+#: The errors that the programs may catch.
+ERRORS = (Declined, Incomplete, ExceptionGroup)
 
 
 def catch(step, *args, **kwargs):
     """Return the error of a step, or None."""
     try:
         step(*args, **kwargs)
-    except Declined as error:
+    except ERRORS as error:
         return error
     return None
 
@@ -29,9 +26,14 @@ def catch(step, *args, **kwargs):
 async def acatch(step, *args, **kwargs):
     try:
         await step(*args, **kwargs)
-    except Declined as error:
+    except ERRORS as error:
         return error
     return None
+
+
+async def catch_in_parallel(*steps):
+    """Call steps in parallel, and return their errors."""
+    return [error for error in await asyncio.gather(*map(acatch, steps)) if error]
 
 
 @contextmanager
@@ -39,9 +41,5 @@ def catching():
     errors = []
     try:
         yield errors
-    except Declined as error:
+    except ERRORS as error:
         errors.append(error)
-
-
-def fail(cause=None):
-    raise Incomplete from cause

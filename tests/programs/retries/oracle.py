@@ -1,146 +1,139 @@
-"""The four rules for retries, in plain Python.
+"""The rules for steps and retries, in plain Python.
 
-Each attempt runs straight through the task, and enters every item of every loop. The only
-memory is a dictionary with the outcome of each step.
+Each attempt runs straight through the task, without a pause. Its only memory is the result
+or the error of each step.
 """
 
-import sys
 from contextlib import contextmanager
-from dataclasses import dataclass
-from inspect import iscoroutinefunction
+from functools import partial
 
-from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_leasequeue import Snooze
-from tests.programs.straight import StraightContext
+from django_leasequeue import Cancel, Discard, Retry, Snooze
+from django_leasequeue.exceptions import SignalTimeout
+from tests.programs.retries.helpers import ERRORS, catch
+from tests.programs.straight import iterate
+
+FAILURES = (*ERRORS, Cancel, Discard, Retry, Snooze)
 
 
-@dataclass(eq=False)
-class Item:
-    retry_failed: bool | None
-    is_finished: bool = False
+class Refused(BaseException):
+    """The oracle's StepRefused."""
 
 
-@dataclass(eq=False)
-class Failure:
-    """An error that a step has raised in this attempt. The innermost item comes first."""
-
-    step: str
-    error: Exception
-    items: list
-    has_fallback: bool = False
-
-    @property
-    def retry_failed(self):
-        # False counts only once its item is finished.
-        choices = [
-            i.retry_failed for i in self.items if i.retry_failed or i.is_finished
-        ]
-        return next((choice for choice in choices if choice is not None), False)
-
-    def retries_items(self, raised):
-        """Return whether raising this error, or raising from it, retries all failed items."""
-        is_unfinished = not any(item.is_finished for item in self.items)
-        return self.retry_failed and not (is_unfinished and isinstance(raised, Snooze))
+def find_causes(error):
+    """Return the error, and all errors that it groups or was raised from."""
+    if error is None:
+        return set()
+    parts = [error.__cause__, *getattr(error, "exceptions", ())]
+    return {error}.union(*map(find_causes, parts))
 
 
-class AsyncItems:
-    """Unlike an async generator, this closes its items as soon as the task leaves the loop."""
+class OracleContext:
+    """The context of a job until it starts over."""
 
-    def __init__(self, items):
-        self.items = items
-
-    def __aiter__(self):
-        return self
-
-    async def __anext__(self):
-        if (item := await sync_to_async(next)(self.items, None)) is None:
-            raise StopAsyncIteration
-        return item
-
-    def __del__(self):
-        self.items.close()
-
-
-class OracleContext(StraightContext):
     has_crashed = False
 
     def __init__(self, shop):
-        super().__init__(shop)
-        self.outcomes, self.failures, self.items = {}, [], []
+        self.shop, self.idempotency_key = shop, object()
+        self.results, self.errors, self.final = {}, {}, set()
+
+    def attempt(self, task):
+        """Call the task, and return (ending, result)."""
+        # The steps whose errors the task and its running functions have seen.
+        self.failed, self.is_refused = [], False
+        try:
+            with self._call():
+                return "succeeded", task(self)
+        except Refused:
+            return "refused", None
+        except Cancel:
+            return "cancelled", None
+        except Snooze:
+            return "snoozed", None
+        except FAILURES as error:
+            is_fatal = isinstance(error, Discard) or self._is_final(error)
+            return "failed" if is_fatal else "to be retried", None
+
+    def _is_final(self, error):
+        return not self.final.isdisjoint(find_causes(error))
+
+    def _refuse(self):
+        self.is_refused = True
+        raise Refused
 
     @contextmanager
-    def attempt(self):
-        """Run the task or a step's function. If it fails, forget the errors to retry."""
-        outer = self.failures, self.items
-        self.failures, self.items = [], [*self.items]
+    def _call(self):
+        """Enclose the task or a function. If it raises, forget the errors to retry."""
+        start = len(self.failed)
         try:
             yield
-        except Exception as error:
-            causes = self._find_causes(error)
-            retries_items = not causes or any(c.retries_items(error) for c in causes)
-            for failure in self.failures:
-                is_open = failure.retry_failed and not failure.has_fallback
-                if failure in causes or (is_open and retries_items):
-                    del self.outcomes[failure.step]
+        except FAILURES as error:
+            self._prepare_retry(error, self.failed[start:])
             raise
         finally:
-            self.failures, self.items = outer
+            del self.failed[start:]
 
-    def _find_causes(self, error):
-        found = [failure for failure in self.failures if failure.error is error]
-        if found or error is None:
-            return found
-        parts = [error.__cause__, *getattr(error, "exceptions", ())]
-        return [cause for part in parts for cause in self._find_causes(part)]
-
-    @contextmanager
-    def _record(self, name):
-        for failure in self._find_causes(sys.exception()):
-            failure.has_fallback = True
-        items = self.items[::-1]
-        try:
-            if isinstance(self.outcomes.get(name), Exception):
-                raise self.outcomes[name]
-            with self.attempt():
-                yield
-        except Exception as error:
-            self.outcomes[name] = error
-            self.failures.append(Failure(name, error, items))
-            raise
+    def _prepare_retry(self, raised, failed):
+        retried = [name for name in failed if not self._is_final(self.errors[name])]
+        if isinstance(raised, Retry | Snooze):
+            causes = find_causes(raised)
+            self.final -= causes
+            retried += [name for name, error in self.errors.items() if error in causes]
+            # The attribute is true after any `from`.
+            if failed and not retried and not raised.__suppress_context__:
+                self._refuse()
+        for name in set(retried):
+            del self.errors[name]
 
     def step(self, name, function, *args):
-        with self._record(name):
-            if name not in self.outcomes:
-                self.outcomes[name] = function(*args)
-        return self.outcomes[name]
+        if self.is_refused:
+            raise Refused
+        if name not in self.results and name not in self.errors:
+            try:
+                with self._call():
+                    self.results[name] = function(*args)
+            except FAILURES as error:
+                self.errors[name] = error
+        if name in self.errors:
+            self.failed.append(name)
+            raise self.errors[name]
+        self.final.update(self.errors[earlier] for earlier in self.failed)
+        return self.results[name]
 
-    async def astep(self, name, function, *args):
-        if not iscoroutinefunction(function):
-            function = sync_to_async(function)
-        with self._record(name):
-            if name not in self.outcomes:
-                self.outcomes[name] = await function(*args)
-        return self.outcomes[name]
+    def atomic_step(self, name, function, *args):
+        return self.step(name, transaction.atomic(function), *args)
 
-    async def aatomic_step(self, name, function, *args):
-        return await self.astep(name, transaction.atomic(function), *args)
+    def each(self, name, items, function, batch_size=None, chunk_size=None):
+        def handle(item):
+            start = len(self.failed)
+            function(item)
+            if not all(self._is_final(self.errors[n]) for n in self.failed[start:]):
+                self._refuse()
+
+        def loop():
+            for number, item in enumerate(iterate(items, chunk_size)):
+                self.step((name, number), partial(handle, item))
+
+        self.step(name, loop)
 
     def sleep(self, name, duration):
-        if name not in self.names:
-            super().sleep(name, duration)
+        """Unlike a step, a sleep makes no error final."""
+        if name not in self.results:
+            self.results[name] = None
+            self.shop.day += 1
 
-    def each(self, name, items, retry_failed=None, **options):
-        # A traceback can keep this generator alive until a later attempt.
-        open_items = self.items
-        for value in super().each(name, items, **options):
-            open_items.append(item := Item(retry_failed))
-            try:
-                yield value
-                item.is_finished = True
-            finally:
-                open_items.remove(item)
+    def wait_for(self, name, timeout):
+        """Time out. Like a step, a wait makes the earlier errors final."""
+        self.step(name, self.sleep, name, timeout)
+        raise SignalTimeout(0, name)
 
-    def aeach(self, *args, **kwargs):
-        return AsyncItems(self.each(*args, **kwargs))
+    def catch_in_parallel(self, *steps):
+        """Call steps so that none follows the error of another, and return their errors."""
+        earlier, failed = self.failed, []
+        for step in steps:
+            self.failed = [*earlier]
+            catch(step)
+            failed += self.failed[len(earlier) :]
+        self.failed = earlier + failed
+        return [self.errors[name] for name in failed]

@@ -1,82 +1,176 @@
-"""Small programs for the combinations of rules that few seeds generate."""
+"""Small programs with the attempts that the rules prescribe. These test the oracle too."""
+
+from textwrap import dedent, indent
 
 import pytest
 
 from tests.programs.comparison import list_single_faults
-from tests.programs.execution import Fault
+from tests.programs.execution import INTERRUPTIONS, Fault
 from tests.programs.retries.execution import check
+from tests.programs.retries.spellings import CATCHES, RETRIES_FROM, catch
 
-# Each program starts with this helper, whose step fails in the first attempt for item 0.
 START = """\
 def program(context, shop):
-    failed = []
-    def charge(name, item, settle=False):
-        name, fails = f"{name}:{item}", (item, shop.attempt) == (0, 1)
-        try:
-            context.step(name, lambda: shop.work(name, error="Declined" if fails else None))
-        except Declined as error:
-            if settle:
-                context.step(f"settle:{name}", shop.work, f"settle:{name}")
-            return [error]
-        return []
+    def work(name):
+        context.step(name, shop.work, name)
+    def charge(name, failures=1):
+        context.step(name, shop.charge, name, failures)
+    def is_first():
+        return not shop.count_retries("first")
 """
+# Maps a name to a program, and to the calls and the ending of its first attempts.
 EXAMPLES = {
-    "innermost loop decides": """
-    for outer in (True, False):
-        for a in context.each(f"outer:{outer}", [0], retry_failed=outer):
-            for b in context.each(f"inner:{outer}", [0, 1], retry_failed=not outer):
-                charge(outer, b)
-    if shop.attempt == 1:
-        raise Incomplete
-    """,
-    "fallback settles only the errors that aren't raised": """
-    for a in context.each("loop", [0, 1], retry_failed=True):
-        charge("dropped", a, settle=True)
-        failed += charge("raised", a, settle=True)
-    if failed:
-        raise Incomplete from ExceptionGroup("", failed)
-    """,
-    "step outside the loop fails the attempt": """
-    for a in context.each("loop", [0, 1], retry_failed=True):
-        charge("inside", a)
-    for error in charge("outside", 0):
-        raise error
-    """,
-    "loop gives up, and the task sleeps before it raises": """
-    for a in context.each("loop", [0, 1], retry_failed=True):
-        if failed := charge("card", a):
-            break
-    context.sleep("nap", DAY)
-    assert not failed
-    """,
-    "loop gives up for the failures of an earlier loop": """
-    for a in range(2):
-        for b in context.each(f"loop:{a}", [0, 1], retry_failed=True):
-            failed += charge(a, a + b)
-            if failed:
-                break
-    context.sleep("nap", DAY)
-    if failed:
-        helpers.fail()
-    """,
-    "inner loop that gives up by raising": """
-    for a in context.each("outer", [0, 1], retry_failed=True):
-        for b in context.each(f"inner:{a}", [0, 1], retry_failed=True):
-            failed += charge(a, a + b)
-            assert not failed
-""",
+    "retry continues at the failed item": (
+        """
+        context.each("loop", "a b c".split(), lambda x: shop.charge(x, int(x == "b")))
+        """,
+        ["a b: to be retried", "b c: succeeded"],
+    ),
+    "item can't return with a caught error": (
+        """
+        context.each("loop", ["a", "b"], lambda x: catch(charge, x))
+        """,
+        ["a: refused"],
+    ),
+    "item may return after a fallback": (
+        """
+        context.each("loop", ["a", "b"], lambda x: catch(charge, x) and work(x * 2))
+        """,
+        ["a aa b bb: succeeded"],
+    ),
+    "sleep makes no error final": (
+        """
+        error = catch(charge, "a")
+        context.sleep("nap", DAY)
+        if error:
+            raise error
+        """,
+        ["a: to be retried", "a: succeeded"],
+    ),
+    "wait makes an error final": (
+        """
+        error = catch(charge, "a")
+        with suppress(SignalTimeout):
+            context.wait_for("answer", DAY)
+        if error:
+            raise error
+        """,
+        ["a: failed"],
+    ),
+    "finished item makes an error final": (
+        """
+        catch(charge, "a")
+        context.each("loop", ["b", "c"], lambda x: shop.charge(x, int(x == "c")))
+        """,
+        ["a b c: to be retried", "c: succeeded"],
+    ),
+    "both providers are retried": (
+        """
+        if catch(charge, "a"):
+            charge("b")
+        """,
+        ["a b: to be retried", "a: succeeded"],
+    ),
+    "final error fails the job until it starts over": (
+        """
+        try:
+            charge("a")
+        except Declined:
+            work("refund")
+            raise
+        """,
+        ["a refund: failed", ": failed", "a: succeeded"],
+    ),
+    "bare Retry after a fallback is refused": (
+        """
+        if catch(charge, "a"):
+            work("invoice")
+            raise Retry
+        """,
+        ["a invoice: refused"],
+    ),
+    "Snooze from None keeps a final error": (
+        """
+        if catch(charge, "a"):
+            work("invoice")
+        if is_first():
+            raise Snooze(1) from None
+        """,
+        ["a invoice: snoozed", ": succeeded"],
+    ),
+    "Retry from a loop's error reaches the final error inside": (
+        """
+        def handle(x):
+            try:
+                charge(x)
+            finally:
+                work("cleanup")
+        if error := catch(context.each, "loop", ["a"], handle):
+            raise Retry() from error
+        """,
+        ["a cleanup: to be retried", "a: succeeded"],
+    ),
+    "catch-all lets Snooze pass": (
+        """
+        def poll():
+            if is_first():
+                raise Snooze(1)
+        try:
+            context.step("poll", poll)
+        except Exception:
+            work("alert")
+        """,
+        [": snoozed", ": succeeded"],
+    ),
+    "manual retry continues a cancelled job": (
+        """
+        work("a")
+        if is_first():
+            raise Cancel
+        work("b")
+        """,
+        ["a: cancelled", "b: succeeded"],
+    ),
 }
 
 
-@pytest.mark.parametrize("guesses", [True, False])
+def write(body):
+    return START + indent(dedent(body).strip(), "    ")
+
+
+def summarize(report):
+    return [
+        f"{' '.join(call.label for call in work)}: {ending}"
+        for ending, _, work in report.shop.attempts
+    ]
+
+
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_deploy_after_every_call(name, guesses):
-    check(START + EXAMPLES[name], Fault("shutdown"), guesses=guesses)
+def test_deploy_after_every_call(name):
+    body, expected = EXAMPLES[name]
+    attempts = summarize(check(write(body), Fault("shutdown")))
+    assert attempts[: len(expected)] == expected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_each_fault_alone(name):
-    source = START + EXAMPLES[name]
-    for fault in list_single_faults(check(source, Fault())):
+def test_each_interruption_alone(name):
+    source = write(EXAMPLES[name][0])
+    for fault in list_single_faults(check(source, Fault()), INTERRUPTIONS):
         check(source, fault)
+
+
+@pytest.mark.parametrize("way", CATCHES)
+@pytest.mark.parametrize("ending", RETRIES_FROM)
+def test_billing_loop_retries_only_its_failures(way, ending):
+    charge = "charge(customer, int(customer == 'a'))"
+    lines = [
+        "errors = []",
+        "for customer in context.step('customers', list, 'abc'):",
+        *(f"    {line}" for line in catch(way, charge, "e", ["errors.append(e)"])),
+        "if errors:",
+        "    " + ending.format("ExceptionGroup('failed', errors)"),
+    ]
+    first, second = summarize(check(write("\n".join(lines)), Fault("crash", "b")))
+    assert first.startswith("a b c:")
+    assert second == "a: succeeded"
