@@ -437,7 +437,6 @@ class RandomCalls:
             "job": self._random_job(),
             "name": self._random_step_name(),
             "value": value,
-            "refuse_late": self._maybe(),
         }
 
     # --- Workers

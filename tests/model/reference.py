@@ -150,8 +150,6 @@ class Job:
     open_waits: dict = field(default_factory=dict)
     passed_waits: set = field(default_factory=set)
     signals: dict = field(default_factory=dict)  # Maps names to values.
-    # The names of the signals that came after their wait had timed out.
-    late_signals: set = field(default_factory=set)
     continuations: int = 0  # The number of resumes that kept the steps.
 
     share: str | None = None
@@ -1489,8 +1487,7 @@ class Model:
         """Return the signal's value, "timed out" or "suspended"."""
         if not self._pass_or_suspend(run, ("signal", name), seconds, until):
             return "suspended"
-        job = self.jobs[run[0]]
-        return job.signals[name] if _has_signal(job, ("signal", name)) else "timed out"
+        return self.jobs[run[0]].signals.get(name, "timed out")
 
     def _pass_or_suspend(self, run, wait, seconds, until):
         """Return whether the wait is over. The first run to reach it sets its wake time."""
@@ -1523,11 +1520,11 @@ class Model:
             return "Snoozed", 0
         return "Snoozed", job.open_waits[wait] - self.now
 
-    def job_signal(self, job, name, value=None, refuse_late=False):
+    def job_signal(self, job, name, value=None):
         """Send a signal, and return False if the job already has one of this name.
 
         A signal that comes after the timeout still counts, until a run has timed out.
-        After that, it is kept for the next wait, or refused with `refuse_late`.
+        After that, it is refused.
         """
         job, wait = self.jobs.get(job), ("signal", name)
         if job and name in job.signals:
@@ -1535,10 +1532,8 @@ class Model:
         will_run = (
             job and job.status in UNFINISHED_STATUSES and not self._has_expired(job)
         )
-        if not will_run or (refuse_late and wait in job.passed_waits):
+        if not will_run or wait in job.passed_waits:
             raise ExpectedError("SignalRefused")
-        if wait in job.passed_waits:
-            job.late_signals.add(name)
         job.signals[name] = value
         if job.status == "pending" and wait in job.open_waits:
             job.run_at = min(job.run_at, self.now)
@@ -1706,7 +1701,7 @@ class Model:
     def _reset_round(self, job):
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
         # A signal that no run has received is kept for the new round.
-        job.signals, job.late_signals = _unreceived_signals(job), set()
+        job.signals = _unreceived_signals(job)
         job.loops, job.open_waits, job.passed_waits = {}, {}, set()
         job.result = job.progress = job.redelivered = None
         job.awaits_retry = False
@@ -1727,7 +1722,7 @@ def _unreceived_signals(job):
     return {
         name: value
         for name, value in job.signals.items()
-        if ("signal", name) not in job.passed_waits or name in job.late_signals
+        if ("signal", name) not in job.passed_waits
     }
 
 
@@ -1778,7 +1773,7 @@ def _must_wait_for_turn(job, other):
 
 def _has_signal(job, wait):
     kind, name = wait
-    return kind == "signal" and name in job.signals.keys() - job.late_signals
+    return kind == "signal" and name in job.signals
 
 
 def _follows(follower, job):
