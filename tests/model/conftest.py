@@ -12,7 +12,7 @@ from tests.model import driver
 def modelled_project(settings, monkeypatch):
     settings.LEASEQUEUE = driver.SETTINGS
     # Random calls include mistakes that only cause a warning.
-    warnings.filterwarnings("ignore", ".*(duplicate dispatch .* ignores|The retry )")
+    warnings.filterwarnings("ignore", ".*duplicate dispatch .* ignores")
     # On a busy machine, a loop would otherwise store its position in the middle of a batch.
     monkeypatch.setattr(loops, "SAVE_INTERVAL_SECONDS", inf)
     # Import the project's tasks before the registry is patched, so that they stay

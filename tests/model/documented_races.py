@@ -9,13 +9,19 @@ from copy import deepcopy
 from enum import Enum
 from functools import partial
 
-from tests.model.reference import TRANSACTIONAL_STATE, UNFINISHED_STATUSES, call
+from tests.model.reference import (
+    TRANSACTIONAL_STATE,
+    UNFINISHED_STATUSES,
+    _add_left_out,
+    _waits_for,
+    call,
+)
 
 # The search for an allowed end state stops after about this many candidates.
 MAX_END_STATES = 600
 DEADLOCK = "raises", "OperationalError"
 DISPATCH_OPERATIONS = ("dispatch", "dispatch_many", "chain")
-QUERYSET_ACTIONS = ("cancel", "retry", "run_now", "change", "force_release", "remove")
+QUERYSET_ACTIONS = ("cancel", "run_now", "change", "force_release", "remove")
 
 
 class DocumentedRace(Enum):
@@ -222,12 +228,14 @@ class Replay:
             return (yield from self.atomic(real, **arguments))
         if operation in QUERYSET_ACTIONS:
             return (yield from self.action(operation, real, **arguments))
+        if operation == "retry":
+            return (yield from self.retry(real, **arguments))
         if operation == "resume_jobs":
             return (yield from self.resume(real, **arguments))
         if operation == "job_resume":
             name = arguments["job"]
             result = yield from self.resume(
-                real, [name], arguments.get("keep_steps", False)
+                real, [name], arguments.get("keep_steps", True)
             )
             if name not in self.model.jobs and name not in result.get("retried", ()):
                 result = _move_to_gone(result, name)
@@ -316,7 +324,7 @@ class Replay:
             late = [name for name in jobs if name not in early]
             # A follower is never retried before its predecessors, so don't split the
             # jobs in that case.
-            if not (operation == "retry" and self.any_follows(early, late)):
+            if not (operation == "_retry_jobs" and self.any_follows(early, late)):
                 parts = [early, late]
         for index, part in enumerate(parts):
             if index:
@@ -339,7 +347,20 @@ class Replay:
             names_by_result["gone"] = gone
         return names_by_result
 
-    def resume(self, real, jobs, keep_steps=False):
+    def retry(self, real, jobs, keep_steps=True, **selection):
+        """Retry jobs, including the followers that are cancelled during the call."""
+        names, left_out = self.model._select_for_retry(jobs, **selection)
+        followers, outdated_followers = self.model._plan_followers(names)
+        result = yield from self.action(
+            "_retry_jobs",
+            real,
+            sorted(names | followers),
+            keep_steps=keep_steps,
+            resumed=followers,
+        )
+        return _add_left_out(result, left_out | outdated_followers)
+
+    def resume(self, real, jobs, keep_steps=True):
         """Resume workflows, including the followers that are cancelled during the call."""
         workflow = self.model._get_workflow(jobs)
         to_retry, result = self.model._plan_resume(workflow)
@@ -366,7 +387,7 @@ class Replay:
                 result | staying,
             )
         result |= yield from self.action(
-            "retry", real, names, is_resume=True, keep_steps=keep_steps
+            "_retry_jobs", real, names, keep_steps=keep_steps, resumed=names
         )
         result.pop("unfinished", None)
         return result
@@ -387,17 +408,10 @@ class Replay:
 
     def any_follows(self, followers, predecessors):
         """Return whether any of the `followers` waits for one of the `predecessors`."""
-        jobs = self.model.jobs
-        named = {
-            predecessor
-            for name in followers
-            if name in jobs
-            for predecessor in jobs[name].after
-        }
         return any(
-            name in named or jobs[name].group in named
-            for name in predecessors
-            if name in jobs
+            _waits_for(follower, job)
+            for follower in self.model._get_jobs(followers)
+            for job in self.model._get_jobs(predecessors)
         )
 
     def dispatch(self, call_):
@@ -540,8 +554,9 @@ def _supersede(newer, model, name):
     if job.status == "running":
         job.superseded_by = newer.name
         job.withdraw_rerun()
-    else:
+    elif job.status == "pending":
         model.cancel([name])
+        job.cancelled_for_newer = True
 
 
 def _move_to_gone(result, name):

@@ -16,7 +16,7 @@ from tests.model.reference import KEY_PERIODS, LOOP_LENGTH, UNFINISHED_STATUSES,
 FEATURES = {
     "dedup": 60, "after": 45, "groups": 35, "concurrency": 35, "supersedes": 25, "rate": 25,
     "delay": 30, "expires": 30, "queues": 30, "tasks": 30, "details": 25, "waits": 40, "loops": 20,
-    "shares": 30, "terminate": 50, "costs": 20, "live limits": 35,
+    "shares": 30, "terminate": 50, "costs": 20, "live limits": 35, "unrepeatable": 25,
 }  # fmt: skip
 # Maps operations to the feature without which they aren't drawn.
 REQUIRED_FEATURES = {
@@ -44,7 +44,7 @@ WORKER_WEIGHTS = {
     "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
     "record_step": 4, "predecessors": 10, "cancel_requested": 1,
     "context_each": 16, "context_sleep": 12, "context_wait_for": 24, "give_turns": 16,
-    "set_cost": 12,
+    "set_cost": 12, "may_call_task": 4,
 }  # fmt: skip
 TRANSACTION_WEIGHTS = CALLER_WEIGHTS | {
     "dispatch": 20, "dispatch_many": 5, "cancel": 18, "force_release": 8, "atomic": 5, "prune": 0,
@@ -242,6 +242,8 @@ class RandomCalls:
             spec["task"] = "shared"
         if self._maybe_use_feature("shares", 2, 3):
             spec["share"] = self._one_of([("s", 1), ("t", 1), ("t", 3)])
+        if self._maybe_use_feature("unrepeatable", 2, 3):
+            spec["task"] = "unrepeatable"
         if self._maybe_use_feature("queues"):
             spec["queue"] = self._random_queue()
         if self._maybe_use_feature("dedup", 4, 5):
@@ -366,10 +368,23 @@ class RandomCalls:
     def sleep(self):
         return {"seconds": self._one_of([120, 900, 1200, 1800, 3600])}
 
-    def retry(self):
+    def run_now(self):
         return {"jobs": self._random_jobs()}
 
-    run_now = remove = wait = retry
+    remove = wait = run_now
+
+    def retry(self):
+        options = self._random_restart()
+        if self._maybe(1, 3):
+            options["outdated"] = True
+        if self._maybe(1, 3):
+            options["by_id"] = False
+        if self._maybe(1, 4):
+            options["status"] = self._one_of(["failed", "cancelled", "succeeded"])
+        return {"jobs": self._random_jobs(), **options}
+
+    def _random_restart(self):
+        return {"keep_steps": False} if self._maybe(1, 3) else {}
 
     def cancel(self):
         return {"jobs": self._random_jobs(), **self._random_termination()}
@@ -378,7 +393,7 @@ class RandomCalls:
         return {"terminate": True} if self._maybe_use_feature("terminate", 2, 3) else {}
 
     def resume_jobs(self):
-        return {"jobs": self._random_jobs(), "keep_steps": self._maybe(1, 2)}
+        return {"jobs": self._random_jobs(), **self._random_restart()}
 
     def change(self):
         names = self._one_of(
@@ -420,16 +435,18 @@ class RandomCalls:
         key = self._one_of([key for key, _ in self._model.overrides])
         return {"key": key} | (self._random_period(key) if self._maybe() else {})
 
-    def job_retry(self):
+    def why(self):
         return {"job": self._random_job()}
 
-    job_wait = why = job_retry
+    job_wait = why
 
     def job_cancel(self):
         return {"job": self._random_job(), **self._random_termination()}
 
-    def job_resume(self):
-        return {"job": self._random_job(), "keep_steps": self._maybe(1, 2)}
+    def job_retry(self):
+        return {"job": self._random_job(), **self._random_restart()}
+
+    job_resume = job_retry
 
     def job_signal(self):
         value = self._one_of([*ARGUMENTS, None])
@@ -481,6 +498,9 @@ class RandomCalls:
             return {"token": token, "how": "neighbour terminated"}
         how = self._one_of(["stopped", "unstarted", "died", "died alone"])
         return {"token": token, "how": how}
+
+    def may_call_task(self):
+        return {"run": self._random_run()}
 
     def renew(self):
         return {"token": self._random_token()}

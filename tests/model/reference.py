@@ -44,6 +44,9 @@ DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
 DERIVED_SHARE_KEY, DERIVED_SHARE_WEIGHT = "share{}", 2
 # The task "delayed" has this delay.
 TASK_DELAY = 930
+# The number of crashes of its own process that a job survives. The task "unrepeatable"
+# has max_recoveries=0 instead, so no interruption of any kind repeats it.
+MAX_RECOVERIES = 1
 # The periods of the limits that the project declares for each key. A concurrency key has
 # the period None. Any other key has only that.
 KEY_PERIODS = {"k": [None, 930], "r": [150, 930], "c": [930], "queue:metered": [930]}
@@ -150,7 +153,7 @@ class Job:
     open_waits: dict = field(default_factory=dict)
     passed_waits: set = field(default_factory=set)
     signals: dict = field(default_factory=dict)  # Maps names to values.
-    continuations: int = 0  # The number of resumes that kept the steps.
+    continuations: int = 0  # The number of manual retries that kept the steps.
 
     share: str | None = None
     share_weight: int | None = None
@@ -171,7 +174,8 @@ class Job:
     removed_members: list = field(default_factory=list)
     awaits_jobs: bool = False
     cancelled_for_predecessor: bool = False
-    after_group: str | None = None
+    after_group: str | None = None  # Only while the job is waiting for the group.
+    awaited_group: str | None = None  # The same label, which a retry needs.
 
     # The current run, and the requests (cancel, rerun, supersede) made while it is running.
     token: int | None = None
@@ -184,6 +188,7 @@ class Job:
     next_arg: int | None = None
     next_run_at: int | None = None
     superseded_by: int | None = None
+    cancelled_for_newer: bool = False  # Whether the job was superseded while pending.
     # Whether the run counts against an override of the task, since it started under that.
     is_throttled: bool = field(default=False, compare=False)
     may_be_throttled: bool = field(default=False, compare=False)
@@ -193,7 +198,8 @@ class Job:
     recoveries: int = 0
     lost_alone: int = 0
     suspect: bool = False
-    # True if a run of the current attempt was interrupted, and otherwise None.
+    # True if a run of the current attempt was interrupted, False if its runs only stopped
+    # between the items of a loop, and otherwise None.
     redelivered: bool | None = None
 
     @property
@@ -207,6 +213,12 @@ class Job:
     @property
     def has_records(self):
         return bool(self.steps or self.loops or self.open_waits or self.passed_waits)
+
+    @property
+    def may_be_repeated(self):
+        if self.task == "unrepeatable":
+            return not self.redelivered
+        return self.lost_alone <= MAX_RECOVERIES
 
     @property
     def lane(self):
@@ -247,6 +259,7 @@ class Model:
         # Maps each run whose task got JobSuspended to the wait that raised it, or to
         # None if a loop did.
         self.suspended_runs = {}
+        self.refused_runs = set()  # See may_call_task().
         self.in_transaction = False
 
     def apply(self, call):
@@ -328,9 +341,6 @@ class Model:
                 ]
             return ancestor_jobs
 
-        def waits_for(job, other):
-            return _follows(job, other) or job.after_group == (other.group or "")
-
         def needs(job, other):
             return _follows(job, other) and not job.even_if_failed
 
@@ -349,7 +359,7 @@ class Model:
                 ]
         for job in jobs:
             workflow = [job, *ancestors(job, needs)]
-            if job in ancestors(job, waits_for) or any(
+            if job in ancestors(job, _waits_for) or any(
                 older in workflow and newer in workflow for older, newer in superseded
             ):
                 raise ExpectedError("ValueError")
@@ -375,7 +385,8 @@ class Model:
             name, task, arg, queue, priority, run_at, max_attempts, group, meta or {},
             timeout, expires_at, _with_queue_limits(limits, queue, not concurrency),
             after=list(dict.fromkeys(after)), awaits_jobs=bool(after),
-            even_if_failed=even_if_failed, after_group=after_group, created_at=self.now,
+            even_if_failed=even_if_failed, created_at=self.now,
+            after_group=after_group, awaited_group=after_group,
         )  # fmt: skip
         if task == "shared":
             share = share or (DERIVED_SHARE_KEY.format(arg), DERIVED_SHARE_WEIGHT)
@@ -447,7 +458,7 @@ class Model:
         is_paused = holder.status == "pending" and holder.has_records
         needs_rerun = rerun and (
             holder.status == "running"
-            or (is_paused and (holder.redelivered or not replace))
+            or (is_paused and (holder.redelivered is not None or not replace))
         )
         due_at = new.run_at
         if max_delay:
@@ -491,6 +502,7 @@ class Model:
             if job.concurrency_key == new.concurrency_key:
                 if job.status == "pending":
                     self._finish(job, "cancelled")
+                    job.cancelled_for_newer = True
                 elif job.status == "running":
                     job.superseded_by = new.name
                     job.withdraw_rerun()
@@ -517,10 +529,81 @@ class Model:
 
         return _group_by_result(self._get_jobs(jobs), cancel)
 
-    def retry(self, jobs, is_resume=False, keep_steps=False):
+    def retry(self, jobs, keep_steps=True, outdated=False, by_id=True, status=None):
+        """Retry jobs, and the followers that were cancelled for them.
+
+        The queryset's filter lists the jobs' ids if `by_id` is True, and may name a
+        `status`. Without either, only failed jobs are retried.
+        """
+        names, left_out = self._select_for_retry(jobs, outdated, by_id, status)
+        followers, outdated_followers = self._plan_followers(names)
+        result = self._retry_jobs(names | followers, keep_steps, resumed=followers)
+        return _add_left_out(result, left_out | outdated_followers)
+
+    def _select_for_retry(self, jobs, outdated=False, by_id=True, status=None):
+        """Return the names of the jobs to retry, and the reason for each that is left out."""
+        selected = [job for job in self._get_jobs(jobs) if status in (None, job.status)]
+        left_out = {
+            job.name: "unfinished" if job.status in UNFINISHED_STATUSES else "omitted"
+            for job in selected
+            if not (by_id or status or job.status == "failed")
+        }
+        names = {job.name for job in selected} - left_out.keys()
+        self._cancel_expired(self._get_jobs(names))
+        if not outdated:
+            left_out |= dict.fromkeys(self._find_outdated(names), "omitted")
+        return names - left_out.keys(), left_out
+
+    def _find_outdated(self, names):
+        """Return the names of those jobs that expired, or that a newer job has replaced."""
+
+        def replaces(newer, job):
+            return (
+                job.released_dedup_id is not None
+                and (newer.queue, newer.dedup_id) == (job.queue, job.released_dedup_id)
+                and newer.name > job.name
+                and newer.status == "succeeded"
+                and newer.arg != job.arg
+                and newer.name not in names  # Otherwise it keeps its dedup id.
+            )
+
+        def is_replaced(job):
+            return job.status in ("failed", "cancelled") and (
+                job.cancelled_for_newer
+                or job.superseded_by is not None
+                or any(replaces(other, job) for other in self.jobs.values())
+            )
+
+        jobs = self._get_jobs(names)
+        return {job.name for job in jobs if self._has_expired(job) or is_replaced(job)}
+
+    def _plan_followers(self, names):
+        """Return the followers that a retry of these jobs brings back, and the outdated ones.
+
+        A follower stays cancelled if it needs another job that stays unsuccessful.
+        """
+        jobs = [j for j in self._get_jobs(names) if j.status not in UNFINISHED_STATUSES]
+        retried = {job.name for job in jobs}
+
+        def is_stopped_by(job, other):
+            is_stopped = other.cancelled_for_predecessor or other.awaits_jobs
+            return is_stopped and _follows(other, job) and not other.even_if_failed
+
+        stopped = {job.name for job in self._closure(jobs, is_stopped_by)} - retried
+        outdated = self._find_outdated(stopped)
+        candidates = {
+            job.name
+            for job in self._get_jobs(stopped - outdated)
+            if job.cancelled_for_predecessor
+        }
+        blocked = self._find_blocked(candidates, retried)
+        return candidates - blocked, dict.fromkeys(outdated, "omitted")
+
+    def _retry_jobs(self, jobs, keep_steps, resumed):
         """Make finished jobs pending again, unless another job now holds their dedup id.
 
         If a job is skipped because of such a conflict, its followers are skipped too.
+        The jobs in `resumed` come back with their workflow, and don't start early.
         """
         skipped = []  # Contains (job, the other job that holds its dedup id) pairs.
         retried = {}  # One job for each dedup id, even if its window has closed.
@@ -528,7 +611,7 @@ class Model:
         def retry(job):
             if job.status in UNFINISHED_STATUSES:
                 return "unfinished"
-            holders = [holder for other, holder in skipped if _follows(job, other)]
+            holders = [holder for other, holder in skipped if _waits_for(job, other)]
             dedup_key = job.queue, job.released_dedup_id
             if job.released_dedup_id and dedup_key in retried:
                 holders.append(retried[dedup_key])
@@ -537,9 +620,10 @@ class Model:
                 return "conflicts", holder.name
             if job.released_dedup_id:
                 job.dedup_id, job.released_dedup_id = job.released_dedup_id, None
-            run_at = max(job.run_at, self.now) if is_resume else self.now
-            self._start_round(job, keep_steps)
-            job.run_at, job.awaits_jobs = run_at, bool(job.after)
+            run_at = max(job.run_at, self.now) if job.name in resumed else self.now
+            self._restart(job, keep_steps and job.status != "succeeded")
+            job.run_at = run_at
+            job.awaits_jobs, job.after_group = bool(job.after), job.awaited_group
             retried[job.queue, job.dedup_id] = job
             return "retried"
 
@@ -556,7 +640,7 @@ class Model:
         while candidates := [
             j
             for j in remaining
-            if not any(_follows(j, predecessor) for predecessor in remaining)
+            if not any(_waits_for(j, predecessor) for predecessor in remaining)
         ]:
             order.append(
                 next(
@@ -567,31 +651,31 @@ class Model:
             remaining.remove(order[-1])
         return _group_by_result(order + remaining, retry)
 
-    def resume_jobs(self, jobs, keep_steps=False):
+    def resume_jobs(self, jobs, keep_steps=True):
         """Retry the failed jobs of these jobs' workflows, and the followers cancelled for them."""
         to_retry, staying = self._plan_resume(self._get_workflow(jobs))
-        return staying | self.retry(to_retry, is_resume=True, keep_steps=keep_steps)
+        return staying | self._retry_jobs(to_retry, keep_steps, resumed=to_retry)
 
     def _get_workflow(self, names):
         """Return the names of the jobs in the workflows of the named jobs."""
-
-        def closure(jobs, is_next):
-            for job in jobs:
-                jobs += [
-                    other
-                    for other in self.jobs.values()
-                    if is_next(job, other) and other not in jobs
-                ]
-            return jobs
-
-        downstream = closure(self._get_jobs(names), lambda a, b: _follows(b, a))
-        workflow = closure(
+        downstream = self._closure(self._get_jobs(names), lambda a, b: _follows(b, a))
+        workflow = self._closure(
             list(downstream), lambda a, b: _follows(a, b) and b.status != "succeeded"
         )
         roots = {job.name for job in workflow if job.status in ("failed", "cancelled")}
         if roots <= {job.name for job in downstream}:
             return {job.name for job in workflow}
         return self._get_workflow({*names, *roots})
+
+    def _closure(self, jobs, is_next):
+        """Extend the list `jobs` by all jobs that `is_next(job, other)` leads to."""
+        for job in jobs:
+            jobs += [
+                other
+                for other in self.jobs.values()
+                if is_next(job, other) and other not in jobs
+            ]
+        return jobs
 
     def _plan_resume(self, names):
         """Return the names of the jobs to retry, and those of the jobs that stay, by reason."""
@@ -600,7 +684,20 @@ class Model:
             j.name for j in jobs if j.status == "failed" or j.cancelled_for_predecessor
         }
         left_cancelled = {j.name for j in jobs if j.status == "cancelled"} - candidates
-        blocked = set(left_cancelled)
+        blocked = self._find_blocked(candidates)
+        staying = {
+            "cannot_start": candidates & blocked,
+            "left_cancelled": left_cancelled,
+        }
+        return candidates - blocked, {
+            why: names for why, names in staying.items() if names
+        }
+
+    def _find_blocked(self, candidates, retried=()):
+        """Return the jobs that can't succeed, although `candidates` and `retried` are retried."""
+        jobs = self.jobs.values()
+        blocked = {job.name for job in jobs if job.status in ("failed", "cancelled")}
+        blocked -= {*candidates, *retried}
 
         def cannot_start(job):
             return not job.even_if_failed and any(
@@ -611,13 +708,7 @@ class Model:
         undecided = [job for job in jobs if job.name in candidates or job.awaits_jobs]
         while new := {job.name for job in undecided if cannot_start(job)} - blocked:
             blocked |= new
-        staying = {
-            "cannot_start": candidates & blocked,
-            "left_cancelled": left_cancelled,
-        }
-        return candidates - blocked, {
-            why: names for why, names in staying.items() if names
-        }
+        return blocked
 
     def run_now(self, jobs):
         """Make pending jobs that are scheduled for later due now."""
@@ -833,11 +924,11 @@ class Model:
     def job_cancel(self, job, terminate=False):
         return bool(self.cancel([job], terminate).keys() & {"cancelled", "requested"})
 
-    def job_retry(self, job):
-        if "retried" not in self.retry([job]):
+    def job_retry(self, job, keep_steps=True):
+        if job not in self.retry([job], keep_steps, outdated=True).get("retried", ()):
             raise ExpectedError("RetryRefused")
 
-    def job_resume(self, job, keep_steps=False):
+    def job_resume(self, job, keep_steps=True):
         return (
             self.resume_jobs([job], keep_steps) if job in self.jobs else {"gone": {job}}
         )
@@ -1232,6 +1323,8 @@ class Model:
             if limit.per
         ]
         self.runs[job.name, job.claims] = token
+        if not job.may_be_repeated:
+            self.refused_runs.add((job.name, job.claims))
         return job.name, job.claims
 
     # --- Fair shares (shares.md)
@@ -1282,6 +1375,10 @@ class Model:
         if not (job := self._get_leased_job(run)):
             raise ExpectedError("JobRunAborted")
         return job
+
+    def may_call_task(self, run):
+        """Return whether the worker calls the task, instead of failing it with WorkersLost."""
+        return run not in self.refused_runs
 
     def renew(self, token):
         """Extend the leases of the jobs claimed with this token, unless they are already lost."""
@@ -1373,8 +1470,10 @@ class Model:
         if outcome in ("RetryLater", "Snoozed"):
             _reset_crash_tracking(job)
             job.awaits_retry, job.redelivered = outcome == "RetryLater", None
-        if outcome == "Released" and value != "unstarted":
+        if outcome == "Released" and value in ("stopped", "lost"):
             job.redelivered = True
+        if outcome == "Released" and value == "between items":
+            job.redelivered = bool(job.redelivered)
         if outcome == "Released" and value == "unstarted":
             job.has_started = not job.is_first_run
         if outcome == "Released" and value == "lost":
@@ -1444,7 +1543,7 @@ class Model:
         job.must_terminate = False
         continues = status == "pending" and job.has_records and not job.cancel_requested
         if job.rerun and not continues:
-            self._start_round(job)
+            self._restart(job, keep_steps=False)
         elif (job.cancel_requested and status != "succeeded") or (
             job.superseded_by is not None and status == "pending"
         ):
@@ -1515,7 +1614,7 @@ class Model:
 
     def _get_suspension_outcome(self, job, wait):
         if wait is None:
-            return "Released", "stopped"
+            return "Released", "between items"
         if _has_signal(job, wait):  # The signal came just as the job went to sleep.
             return "Snoozed", 0
         return "Snoozed", job.open_waits[wait] - self.now
@@ -1680,7 +1779,7 @@ class Model:
         job.withdraw_rerun()
         job.awaits_jobs, job.after_group = False, None
 
-    def _start_round(self, job, keep_steps=False):
+    def _restart(self, job, keep_steps):
         """Make the job pending again with a fresh set of attempts, for a retry or a rerun."""
         job.arg = job.arg if job.next_arg is None else job.next_arg
         run_at = max(self.now, job.next_run_at or self.now)
@@ -1690,7 +1789,8 @@ class Model:
             self._reset_round(job)
         job.status, job.run_at, job.turn = "pending", run_at, None
         job.finished_at = job.expires_at = job.superseded_by = None
-        job.cancel_requested = job.cancelled_for_predecessor = False
+        job.cancel_requested = False
+        job.cancelled_for_predecessor = job.cancelled_for_newer = False
 
     def _continue_round(self, job):
         """Reset the attempts. Timeouts stand, because the model's tasks move past them."""
@@ -1781,6 +1881,11 @@ def _follows(follower, job):
     return job.name in follower.after or job.group in follower.after
 
 
+def _waits_for(job, other):
+    """Return whether the job was dispatched to start after `other`, also by `after_group`."""
+    return _follows(job, other) or job.awaited_group == (other.group or "")
+
+
 def _with_queue_limits(limits, queue, has_no_key):
     """Return `limits` plus the queue's limits.
 
@@ -1838,6 +1943,14 @@ def _group_by_result(jobs, operation):
             case result:
                 names_by_result.setdefault(result, set()).add(job.name)
     return names_by_result
+
+
+def _add_left_out(result, reasons):
+    """Add the jobs that a retry has left out to its result, unless they came back as followers."""
+    listed = set().union(*result.values())
+    for name in reasons.keys() - listed:
+        result.setdefault(reasons[name], set()).add(name)
+    return result
 
 
 def _truthy_names(**conditions):

@@ -293,13 +293,22 @@ def _followers():
         )
 
 
+def _failed_chain(after):
+    return [
+        dispatch(1, group="g", dedup={"id": "a"}),
+        dispatch(2, after=[after]),
+        dispatch(3, after=[2]),
+        *claim_and_settle(1, "Failed"),
+    ]
+
+
 def _resume():
     """Yield scenarios in which job 1 has failed, and jobs 2 and 3 follow it in a chain."""
     resume = call("resume_jobs", jobs=[3])
     competing_calls = {
         "check": CHECK_FOLLOWERS,
         "resume": call("resume_jobs", jobs=[1]),
-        "continue": call("resume_jobs", jobs=[1], keep_steps=True),
+        "start_over": call("resume_jobs", jobs=[1], keep_steps=False),
         "retry": call("retry", jobs=[1, 2, 3]),
         "retry_first": call("retry", jobs=[1]),
         "remove_first": call("remove", jobs=[1]),
@@ -309,12 +318,7 @@ def _resume():
         "dispatch": _duplicate(9, "skip"),
     }
     for kind, after in {"job": 1, "group": "g"}.items():
-        just_failed = [
-            dispatch(1, group="g", dedup={"id": "a"}),
-            dispatch(2, after=[after]),
-            dispatch(3, after=[2]),
-            *claim_and_settle(1, "Failed"),
-        ]
+        just_failed = _failed_chain(after)
         yield (
             f"{kind}-just_failed-check",
             Scenario(just_failed, resume, CHECK_FOLLOWERS),
@@ -328,6 +332,42 @@ def _resume():
                 f"{kind}-failed-{name}",
                 Scenario([*just_failed, CHECK_FOLLOWERS], resume, competing_call),
             )
+
+
+def _retry():
+    """Yield scenarios in which a retry of job 1 brings back its followers 2 and 3."""
+    retry = call("retry", jobs=[1], by_id=False)
+    competing_calls = {
+        "check": CHECK_FOLLOWERS,
+        "retry": retry,
+        "start_over": call("retry", jobs=[1], keep_steps=False),
+        "retry_second": call("retry", jobs=[2]),
+        "cancel_second": call("cancel", jobs=[2]),
+        "remove_first": call("remove", jobs=[1]),
+        "remove_second": call("remove", jobs=[2]),
+        "claim": claim(limit=3),
+        "dispatch": _duplicate(9, "skip"),
+    }
+    for kind, after in {"job": 1, "group": "g"}.items():
+        just_failed = _failed_chain(after)
+        states = {"just_failed": just_failed, "failed": [*just_failed, CHECK_FOLLOWERS]}
+        for state, (name, competing_call) in product(states, competing_calls.items()):
+            yield (
+                f"{kind}-{state}-{name}",
+                Scenario(states[state], retry, competing_call),
+            )
+    # Job 2 has been cancelled, or has run, when it is retried together with its group.
+    waiting = [dispatch(1, group="g"), dispatch(2, after_group="g")]
+    failure = claim_and_settle(1, "Failed")
+    states = {
+        "cancelled": [*waiting, call("cancel", jobs=[2]), *failure],
+        "failed": [*waiting, *failure, *claim_and_settle(2, "Failed")],
+    }
+    for state, name in product(states, ["check", "claim"]):
+        yield (
+            f"after_group-{state}-{name}",
+            Scenario(states[state], call("retry", jobs=[1, 2]), competing_calls[name]),
+        )
 
 
 def _expiry():
@@ -606,6 +646,7 @@ def _all_scenarios():
     """Yield (name, scenario). Each name starts with the name of the function that built it."""
     families = [_dedup, _keys, _supersedes, _actions, _chains, _followers, _resume]
     families += [
+        _retry,
         _termination,
         _recovery,
         _debounce,

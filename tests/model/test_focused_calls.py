@@ -40,6 +40,14 @@ RECOVERY_WEIGHTS = {
     "dispatch": 10, "claim": 20, "claim_job": 6, "release": 20, "settle": 3, "change": 4,
     "sleep": 2, "retry": 6, "record_step": 1, "resume": 10,
 }  # fmt: skip
+INTERRUPTION_WEIGHTS = {
+    "dispatch": 1, "claim": 8, "claim_job": 16, "may_call_task": 16, "context_each": 10,
+    "settle": 10, "release": 5, "force_release": 1, "sleep": 1, "retry": 12, "resume": 10,
+}  # fmt: skip
+RETRY_WEIGHTS = {
+    "dispatch": 8, "chain": 2, "claim": 14, "settle": 20, "record_step": 4, "cancel": 4,
+    "retry": 12, "job_retry": 3, "resume_jobs": 1, "remove": 1, "sleep": 1,
+}  # fmt: skip
 LIVE_LIMIT_WEIGHTS = {
     "dispatch": 8, "dispatch_many": 8, "claim": 24, "claim_job": 3, "settle": 10, "release": 2,
     "pause_key": 6, "resume_key": 8, "override": 7, "reset": 4, "set_cost": 10, "change": 5,
@@ -64,13 +72,17 @@ def shrinking_comparison():
         (["shares"], SHARE_WEIGHTS),
         (["terminate", "dedup"], TERMINATION_WEIGHTS),
         (["queues", "concurrency"], RECOVERY_WEIGHTS),
+        (["unrepeatable", "loops"], INTERRUPTION_WEIGHTS),
+        (["after", "groups"], RETRY_WEIGHTS),
+        (["dedup", "supersedes", "expires"], RETRY_WEIGHTS),
         (["costs", "queues"], COST_WEIGHTS),
         (["live limits", "concurrency", "queues"], LIVE_LIMIT_WEIGHTS),
         (["live limits", "costs"], LIVE_LIMIT_WEIGHTS),
         (["live limits", "supersedes", "tasks"], LIVE_LIMIT_WEIGHTS),
     ],
     ids=[
-        *("long_work", "shares", "termination", "recovery", "costs"),
+        *("long_work", "shares", "termination", "recovery", "interruptions"),
+        *("retried_followers", "outdated_jobs", "costs"),
         *("live_keys", "live_rates", "live_tasks"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Resume random workflows, and compare the real queue with the reference model.
+"""Resume or retry random workflows, and compare the real queue with the reference model.
 
 The random calls of test_machine.py rarely build a workflow with several failures.
 """
@@ -38,7 +38,8 @@ def run_ready_jobs(step, model, choose_outcome):
 @pytest.mark.parametrize(
     "seed", [1] if REPEAT_FACTOR == 1 else range(30 * REPEAT_FACTOR)
 )
-def test_resumed_jobs_of_random_workflow_finish(seed):
+@pytest.mark.parametrize("operation", ["resume", "retry"])
+def test_resumed_jobs_of_random_workflow_finish(operation, seed):
     rng, comparison = random.Random(seed), Comparison()
     step, model = comparison.step, comparison.model
     step(call("dispatch_many", specs=[random_spec(rng, name) for name in NAMES]))
@@ -48,14 +49,20 @@ def test_resumed_jobs_of_random_workflow_finish(seed):
     )
     removed = step(call("remove", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
     succeeded = {name for name, job in model.jobs.items() if job.status == "succeeded"}
-    retried = step(call("job_resume", job=rng.choice(NAMES))).get("retried", ())
+    if operation == "resume":
+        first = call("job_resume", job=rng.choice(NAMES))
+        rest = call("resume_jobs", jobs=list(NAMES))
+    else:
+        first = call("retry", jobs=rng.sample(NAMES, 4), by_id=False)
+        rest = call("retry", jobs=list(NAMES), by_id=False)
+    retried = step(first).get("retried", ())
     run_ready_jobs(step, model, lambda: ("Succeeded", 1))
     comparison.compare()
     assert all(model.jobs[name].status == "succeeded" for name in retried)
     # These assertions don't depend on how the model selects the jobs.
     assert succeeded.isdisjoint(retried)
     if not cancelled and not removed:
-        step(call("resume_jobs", jobs=list(NAMES)))
+        step(rest)
         run_ready_jobs(step, model, lambda: ("Succeeded", 1))
         comparison.compare()
         assert {job.status for job in model.jobs.values()} == {"succeeded"}
