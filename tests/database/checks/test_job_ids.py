@@ -12,11 +12,12 @@ from django.core.management import call_command
 from django.db import connection, models, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_leasequeue import Rate
+from django_leasequeue import Rate, Snooze, db
 from django_leasequeue.checks import job_ids
 from django_leasequeue.checks.job_ids import JOB_ID_COLUMNS, check_job_ids
 from django_leasequeue.checks.servers import fetch_rows
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.exceptions import SignalTimeout
 from django_leasequeue.models import (
     Dependency,
     Job,
@@ -30,7 +31,7 @@ from django_leasequeue.models import (
     WaitingLine,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.testing import run_jobs
+from django_leasequeue.testing import moving_clock, run_jobs
 from tests import tasks
 from tests.support import documents
 from tests.support.job_rows import temporary_task
@@ -44,6 +45,7 @@ pytestmark = [
 
 PAGE = (ROOT / "docs/reference/jobs.md").read_text()
 [RECIPE] = documents.blocks("sql", PAGE)
+CALLS = []
 
 
 def execute(script):
@@ -293,3 +295,77 @@ def test_dumpdata_command_of_the_manual_omits_the_queue(busy_queue):
     output = io.StringIO()
     call_command(*command.split(), stdout=output)
     assert '"model": "leasequeue.' not in output.getvalue()
+
+
+def charge(context, who):
+    return context.step("charge", lambda: CALLS.append(who) or who)
+
+
+def charge_atomically(context, who):
+    return context.atomic_step("charge", lambda: who)
+
+
+def charge_in_second_run(context, who):
+    if context.fence[1] == 1:
+        raise Snooze(0)
+    return charge(context, who)
+
+
+def charge_in_loop(context, who):
+    context.each("cards", [who], CALLS.append)
+    return who
+
+
+def approve_own_job(context, who):
+    context.step("ask", Job.objects.get().signal, "approval", who)
+    return context.wait_for("approval", 60)
+
+
+def time_out(context, who):
+    if who == "first":
+        return approve_own_job(context, who)
+    with pytest.raises(SignalTimeout):
+        context.wait_for("approval", 0)
+    return who
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        charge,
+        charge_atomically,
+        charge_in_second_run,
+        charge_in_loop,
+        approve_own_job,
+        time_out,
+    ],
+)
+def test_job_with_a_reused_id_has_only_its_own_steps(function):
+    def pay(context, who):
+        result = function(context, who)
+        context.sleep("pause", 60)
+        return result
+
+    CALLS.clear()
+    with (
+        temporary_task(pay, takes_context=True, max_attempts=2) as task,
+        moving_clock(),
+    ):
+        for who in ("first", "second"):
+            truncate_jobs()
+            job = task.dispatch(who).job
+            assert "snoozed" in [run.word for run in run_jobs(through=3600)]
+            assert (job.pk, job.wait()) == (1, who)
+    charges = function in (charge, charge_in_second_run, charge_in_loop)
+    assert (["first", "second"] if charges else []) == CALLS
+
+
+def test_steps_survive_a_clock_that_is_set_back(refund):
+    with moving_clock() as clock:
+        clock.move(3600)
+        job = refund("first")
+    Job.objects.all().run_now()
+    job.signal("approval", True)
+    run_jobs()
+    assert job.wait() == "account of first"
+    assert db.find_inherited_steps(Job.objects.all(), job.pk) == []
