@@ -7,7 +7,8 @@ workflows/followers.py decides about those after the commit.
 Two races need care:
 
 - The predecessors are read before the follower is locked. In between, a user may retry
-  one of them together with the follower. So the follower's `round` must be unchanged.
+  one of them together with the follower. So the follower's `events`, to which every retry
+  appends, must be unchanged.
 - Django's delete() locks a job's GroupWait row first and the job second. Waiting for
   that row would deadlock, so it is skipped if it is locked.
 """
@@ -107,7 +108,7 @@ class FollowerStatements:
                     SELECT id FROM {self._table} follower
                     WHERE id = ANY(ARRAY(SELECT job_id FROM followers))
                         AND {self._is_waiting_sql()} AND {is_ready}
-                        AND round = {self._round_sql("follower.id")}
+                        AND COALESCE(events, '') = {self._events_sql("follower.id")}
                     FOR UPDATE SKIP LOCKED))
                 RETURNING id
             ), deleted AS (
@@ -129,14 +130,14 @@ class FollowerStatements:
         links = self._statements.fetch(
             f"""
             SELECT job_id, CASE WHEN {self._is_ready_sql("followed.job_id")}
-                THEN {self._round_sql("followed.job_id")} END
+                THEN {self._events_sql("followed.job_id")} END
             FROM {_DEPENDENCY_TABLE} followed {hint}
             WHERE predecessor_id IN ({_format_ids(succeeded_ids)}) LIMIT {MAX_FOLLOWERS}
             """,
             {},
         )
-        rounds = {pk: round for pk, round in links if round is not None}
-        locked = self._lock_waiting_jobs(rounds) if rounds else []
+        logs = {pk: log for pk, log in links if log is not None}
+        locked = self._lock_waiting_jobs(logs) if logs else []
         if locked:
             ids = _format_ids(locked)
             self._statements.execute(
@@ -161,8 +162,8 @@ class FollowerStatements:
             """
         self._statements.execute(sql, {})
 
-    def _lock_waiting_jobs(self, rounds: dict[int, int]) -> list[int]:
-        """Lock the jobs that still wait in the given rounds, with their GroupWait rows.
+    def _lock_waiting_jobs(self, logs: dict[int, str]) -> list[int]:
+        """Lock the jobs that still wait and still have the given events, with their GroupWait rows.
 
         Return their ids. Jobs for which either row is already locked are skipped.
         """
@@ -174,15 +175,17 @@ class FollowerStatements:
             lock = statements.for_update_clause
         locked = statements.fetch(
             f"""
-            SELECT id, round FROM {self._table} {self._primary_key_hint} {join}
-            WHERE id IN ({_format_ids(rounds)}) AND {self._is_waiting_sql()} {lock}
+            SELECT id, events FROM {self._table} {self._primary_key_hint} {join}
+            WHERE id IN ({_format_ids(logs)}) AND {self._is_waiting_sql()} {lock}
             """,
             {},
         )
-        return [pk for pk, round in locked if round == rounds[pk]]
+        return [pk for pk, log in locked if (log or "") == logs[pk]]
 
-    def _round_sql(self, pk: str) -> str:
-        return f"(SELECT round FROM {self._table} job WHERE job.id = {pk})"
+    def _events_sql(self, pk: str) -> str:
+        return (
+            f"(SELECT COALESCE(events, '') FROM {self._table} job WHERE job.id = {pk})"
+        )
 
     def _index_range_sql(
         self, index: _Index, value: str, select: str = "job_id"

@@ -114,7 +114,7 @@ RESUME = Action(
     {
         "retried": ResultMessages("Resumed", "Resumed with its workflow."),
         "left_cancelled": ResultMessages(
-            "they were not cancelled because of a predecessor; retry them, then resume"
+            "they were not cancelled because of a predecessor; retry them by id"
         ),
         "cannot_start": ResultMessages(
             "a job that they follow was removed or stays unsuccessful"

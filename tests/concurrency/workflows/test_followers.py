@@ -316,12 +316,15 @@ def settle_paused_before_locking_followers(claimed):
 
 
 @requires_row_locks
-def test_settle_leaves_follower_waiting_that_was_just_retried_with_a_predecessor():
+@pytest.mark.parametrize("keep_steps", [True, False])
+def test_settle_leaves_follower_waiting_that_was_just_retried_with_a_predecessor(
+    keep_steps,
+):
     first, last = JobFactory(succeeded=True), JobFactory()
     job = dispatch_follower([first, last])
     with settle_paused_before_locking_followers(*claim()):
         job.cancel()
-        Job.objects.filter(pk__in=[first.pk, job.pk]).retry()
+        Job.objects.filter(pk__in=[first.pk, job.pk]).retry(keep_steps=keep_steps)
     assert ids(claim()) == [first.pk]
 
 

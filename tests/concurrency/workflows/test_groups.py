@@ -104,3 +104,19 @@ def test_job_dispatched_during_check_keeps_waiting():
     assert background.result() == 1
     assert not is_waiting(job)
     assert is_waiting(later)
+
+
+def test_late_check_leaves_job_waiting_that_was_just_retried_with_its_group():
+    member = JobFactory(group="g")
+    job = dispatch_after_group()
+    Job.objects.settle([(*claim(), FAILED)])
+    with (
+        paused(groups, "_get_newest_unfinished_id", after=True) as pause,
+        in_thread(check_groups) as late,
+    ):
+        pause.wait()
+        job.cancel()
+        assert Job.objects.finished().retry().retried == {member.pk, job.pk}
+        pause.resume()
+        assert late.result() == 0
+    assert is_waiting(job) and ids(claim()) == [member.pk]

@@ -1,4 +1,4 @@
-"""Tests for resume() while another connection cancels followers, resumes, or holds locks."""
+"""Tests for resume() and retry() while another connection changes or locks the jobs."""
 
 import pytest
 from django.db import connection, transaction
@@ -8,7 +8,7 @@ from django_leasequeue.jobs.actions import retry
 from django_leasequeue.models import Job
 from django_leasequeue.workflows import resume
 from tests.support.helpers import in_thread, paused, together
-from tests.support.job_rows import isolation, locked
+from tests.support.job_rows import claim, isolation, locked, settle_with_retry
 from tests.support.workflows import dispatch, finish, pks, select, spec, states
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -32,8 +32,20 @@ def rounds(jobs):
     return list(select(*jobs).order_by("pk").values_list("round", flat=True))
 
 
-def test_followers_cancelled_after_the_selection_are_resumed(jobs):
-    with paused(retry, "retry") as pause, in_thread(jobs[-1].resume) as call:
+def retry_counts(jobs):
+    return [
+        [event.kind for event in job.timeline()].count("retried")
+        for job in select(*jobs).order_by("pk")
+    ]
+
+
+each_method = pytest.mark.parametrize("method", ["resume", "retry"])
+
+
+@each_method
+def test_followers_cancelled_after_the_selection_are_resumed(jobs, method):
+    action = getattr(select(jobs[0]), method)
+    with paused(retry, "retry") as pause, in_thread(action) as call:
         pause.wait()
         Job.objects.start_after_groups()
         assert states(*jobs) == ["failed", "cancelled", "cancelled"]
@@ -42,8 +54,9 @@ def test_followers_cancelled_after_the_selection_are_resumed(jobs):
     assert states(*jobs) == ["pending", "waiting", "waiting"]
 
 
-def test_follower_that_a_user_cancels_after_the_selection_stays(jobs):
-    with paused(retry, "retry") as pause, in_thread(jobs[0].resume) as call:
+@each_method
+def test_follower_that_a_user_cancels_after_the_selection_stays(jobs, method):
+    with paused(retry, "retry") as pause, in_thread(getattr(jobs[0], method)) as call:
         pause.wait()
         jobs[2].cancel()
         pause.resume()
@@ -77,19 +90,18 @@ def test_follower_that_workers_keep_cancelling_is_not_retried_forever(monkeypatc
     """The group gets a failed member that the resume hasn't selected."""
 
     def cancel_follower(*args, **kwargs):
-        assert rounds([follower])[0] < 10
+        assert retry_counts([follower])[0] < 10
         finish("failed", *dispatch(spec(group="g")))
 
     member, follower = dispatch(spec(group="g"), spec(after=Group("g")))
     finish("failed", member)
     monkeypatch.setattr(resume, "log_job_changes", cancel_follower)
     member.resume()
-    assert rounds([member, follower]) == [2, 1 + resume.MAX_RETRIES_PER_JOB]
+    assert retry_counts([member, follower]) == [1, resume.MAX_RETRIES_PER_JOB]
 
 
 def test_follower_is_unblocked_at_once_if_its_predecessor_has_succeeded_since(jobs):
     Job.objects.start_after_groups()
-    jobs[0].retry()
     finish("succeeded", jobs[0])
     assert jobs[0].resume().retried == pks(*jobs[1:])
     assert states(*jobs) == ["succeeded", "pending", "waiting"]
@@ -108,11 +120,12 @@ def test_job_that_ran_after_another_resume_does_not_run_again(jobs, status, keep
     assert rounds(jobs) == [1 if keep_steps else 2] * 3
 
 
-def test_simultaneous_resumes_start_one_round(jobs):
+@each_method
+def test_simultaneous_calls_retry_each_job_once(jobs, method):
     Job.objects.start_after_groups()
-    results = together(3, lambda index: jobs[index].resume())
+    results = together(3, lambda index: getattr(select(*jobs[: index + 1]), method)())
     assert sorted(pk for done in results for pk in done.retried) == sorted(pks(*jobs))
-    assert rounds(jobs) == [2, 2, 2]
+    assert retry_counts(jobs) == [1, 1, 1]
 
 
 @pytest.mark.usefixtures("row_locks")
@@ -141,10 +154,36 @@ def test_job_that_stays_locked_is_busy_with_its_followers(jobs, monkeypatch):
 
 
 @pytest.mark.usefixtures("row_locks")
-def test_followers_cancelled_after_the_snapshot_are_resumed_on_commit(jobs):
+@each_method
+def test_followers_cancelled_after_the_snapshot_are_resumed_on_commit(jobs, method):
     with isolation("repeatable read"), transaction.atomic():
         assert states(*jobs) == ["failed", "waiting", "waiting"]
         with in_thread(Job.objects.start_after_groups) as call:
             call.result()
-        assert jobs[0].resume().retried == pks(jobs[0])
+        assert getattr(select(jobs[0]), method)().retried == pks(jobs[0])
     assert states(*jobs) == ["pending", "waiting", "waiting"]
+
+
+def test_follower_that_ran_after_another_retry_does_not_run_again(jobs):
+    Job.objects.start_after_groups()
+    with paused(retry, "retry") as pause, in_thread(Job.objects.all().retry) as call:
+        pause.wait()
+        jobs[0].retry()
+        finish("succeeded", *jobs)
+        pause.resume()
+        assert not call.result().retried
+    assert states(*jobs) == ["succeeded"] * 3
+
+
+def test_retried_job_is_not_removed_before_its_followers_are_back(jobs, settings):
+    settings.LEASEQUEUE = {"RETENTION": 0}
+    Job.objects.start_after_groups()
+    with (
+        paused(retry, "retry", after=True) as pause,
+        in_thread(jobs[0].retry) as call,
+    ):
+        pause.wait()
+        settle_with_retry(*claim())
+        pause.resume()
+        call.result()
+    assert states(*jobs) == ["succeeded", "pending", "waiting"]

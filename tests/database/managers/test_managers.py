@@ -70,7 +70,7 @@ def test_proxy_in_another_app_acts_like_job(monkeypatch):
     job.signal("approval")
     assert job.why()
     assert ReportJob.objects.all().cancel().cancelled == {job.pk}
-    assert ReportJob.objects.all().retry().retried == {job.pk}
+    assert ReportJob.objects.finished().retry().retried == {job.pk}
     job.signal("reminder")
     assert Step.objects.exists()
     ReportJob.objects.all().remove()

@@ -139,10 +139,10 @@ def test_follower_keeps_its_delay():
 
 
 def test_interrupted_resume_is_completed_by_resuming_the_cancelled_jobs(monkeypatch):
-    def fail_in_second_batch(rows, followers):
+    def fail_in_second_batch(rows, followers, groups):
         if second.pk in followers:
             raise RuntimeError
-        block(rows, followers)
+        block(rows, followers, groups)
 
     jobs = _, first, second = dispatch(*chain(spec(), [spec(), spec()]))
     finish("failed", jobs[0])
@@ -158,13 +158,13 @@ def test_interrupted_resume_is_completed_by_resuming_the_cancelled_jobs(monkeypa
     assert states(*jobs) == ["pending", "waiting", "waiting"]
 
 
-def test_resume_continues_after_cancelled_job_was_retried():
+def test_cancelled_job_stops_a_resume_until_it_is_retried():
     a, b, c = dispatch(*chain(spec(), spec(), spec()))
     a.cancel()
     Job.objects.start_after_groups()
     assert c.resume()[:3] == (set(), pks(b, c), pks(a))
     a.retry()
-    assert c.resume()[:3] == (pks(b, c), set(), set())
+    assert states(a, b, c) == ["pending", "waiting", "waiting"]
 
 
 # --- The command

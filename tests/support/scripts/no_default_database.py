@@ -68,9 +68,9 @@ def query_and_modify_jobs(jobs):
     rows = Job.objects.using("other")
     assert (rows.count(), rows.finished().count()) == (7, 7)
     assert sum(jobs.filter(task=add.name).wait(5).values()) == 7
-    failed = jobs.filter(args=[5, 6])
-    assert len(failed.retry().retried) == 1
-    assert len(failed.cancel().cancelled) == 1
+    cancelled = jobs.filter(args=[5, 6])
+    assert len(cancelled.finished().retry().retried) == 1
+    assert len(cancelled.cancel().cancelled) == 1
     delayed, _ = jobs.dispatch(add, [1, 1], delay=600)
     assert delayed.why()[0].kind and jobs.why(delayed.pk)[0].kind
     assert len(jobs.filter(pk=delayed.pk).run_now().made_due) == 1

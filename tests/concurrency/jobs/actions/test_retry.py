@@ -60,7 +60,7 @@ def dispatch():
 
 
 @pytest.mark.parametrize("kind", ["with its id", "without"])
-def test_concurrent_retries_start_one_round(kind):
+def test_concurrent_retries_retry_the_job_once(kind):
     for _ in range(5):
         job = (
             create_job_with_released_dedup_id()
@@ -72,7 +72,7 @@ def test_concurrent_retries_start_one_round(kind):
         others = [result for result in results if "retried" not in result]
         assert all(set(result) <= {"unfinished", "busy"} for result in others)
         after = row(job)
-        assert (after["status"], after["round"]) == ("pending", 2)
+        assert (after["status"], after["events"].count("retried")) == ("pending", 1)
         assert after["dedup_id"] == "k"
         Job.objects.all().delete()
 

@@ -134,22 +134,31 @@ def succeed(job):
     queryset_for([job]).update(status="succeeded", finished_at=DatabaseNow())
 
 
-def test_command_lists_followers_that_stay_cancelled(stopped_chain):
-    a, b, c = (job.pk for job in stopped_chain)
+@pytest.fixture
+def joined():
+    """Return two failed jobs, a follower of both, and that job's follower."""
+    failing = [fail.using(max_attempts=1).spec() for _ in range(2)]
+    jobs = dispatch(chain(failing, spec(), spec()))
+    run_jobs(raises=False)
+    return jobs
+
+
+def test_command_lists_followers_that_stay_cancelled(joined):
+    a, b, c, d = (job.pk for job in joined)
     assert run_jobs_command("retry", a, "--yes").endswith(
-        f"retry them too: {b} {c} To resume those that a failure cancelled, run: "
-        f"manage.py jobs resume {b} {c}"
+        f"retry them too: {c} {d} To resume those that a failure cancelled, run: "
+        f"manage.py jobs resume {c} {d}"
     )
-    assert f"did not succeed: {c}." in run_jobs_command("retry", c, "--yes")
-    answer = json.loads(run_jobs_command("retry", b, "--yes", "--json"))
-    assert (answer["left_cancelled"], answer["cancelled_again"]) == ([c], [])
-    assert run_jobs_command("retry", c, "--yes") == "Retried: 1 job."
+    assert f"did not succeed: {d}." in run_jobs_command("retry", d, "--yes")
+    answer = json.loads(run_jobs_command("retry", c, "--yes", "--json"))
+    assert (answer["left_cancelled"], answer["cancelled_again"]) == ([], [c, d])
+    assert run_jobs_command("retry", b, "--yes") == "Retried: 3 jobs."
 
 
-def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
+def test_list_of_cancelled_followers_is_limited(joined, monkeypatch):
     monkeypatch.setattr(followers, "MAX_REPORTED_CANCELLED_JOBS", 1)
-    a, b, _ = stopped_chain
-    assert f"(the first 1): {b.pk} To" in run_jobs_command("retry", a.pk, "--yes")
+    a, _, c, _ = joined
+    assert f"(the first 1): {c.pk} To" in run_jobs_command("retry", a.pk, "--yes")
 
 
 def run_printed_command(output):
@@ -157,14 +166,10 @@ def run_printed_command(output):
 
 
 @pytest.mark.parametrize("limit", [1, 100])
-def test_printed_command_resumes_all_followers(monkeypatch, limit):
+def test_printed_command_resumes_all_followers(joined, monkeypatch, limit):
     monkeypatch.setattr(followers, "MAX_REPORTED_CANCELLED_JOBS", limit)
-    for _ in range(2):
-        jobs = dispatch(chain(fail.using(max_attempts=1).spec(), spec()))
-    run_jobs(raises=False)
-    error = row(jobs[0])["errors"][-1]["exception_class"].rpartition(".")[2]
-    output = run_jobs_command("retry", "--error", error, "--yes")
-    assert run_printed_command(output) == "Resumed: 2 jobs."
+    output = run_jobs_command("retry", joined[0].pk, "--yes")
+    assert run_printed_command(output) == "Resumed: 3 jobs."
 
 
 def test_printed_command_resumes_a_job_that_was_cancelled_again(stopped_chain):
@@ -175,11 +180,11 @@ def test_printed_command_resumes_a_job_that_was_cancelled_again(stopped_chain):
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_printed_command_keeps_the_database():
     jobs = Job.objects.using("other")
-    (first, _), _ = jobs.dispatch_many(chain(spec(), spec()))
+    (first, _), (last, _) = jobs.dispatch_many(chain(spec(), spec()))
     jobs.filter(pk=first.pk).update(status="failed", finished_at=DatabaseNow())
     jobs.start_after_groups()
-    output = run_jobs_command("retry", first.pk, "--database=other", "--yes")
-    assert run_printed_command(output) == "Resumed: 1 job."
+    output = run_jobs_command("retry", last.pk, "--database=other", "--yes")
+    assert run_printed_command(output) == "Resumed: 2 jobs."
 
 
 def test_why_does_not_blame_predecessor_that_later_succeeded(stopped_chain):
@@ -187,7 +192,6 @@ def test_why_does_not_blame_predecessor_that_later_succeeded(stopped_chain):
     assert str(c.why()[0]).endswith(
         f"job {a.pk}, which it follows, has failed. Resume the workflow to retry both."
     )
-    a.retry()
     succeed(a)
     assert str(b.why()[0]).endswith(
         "Resume the workflow to retry this job and its followers."

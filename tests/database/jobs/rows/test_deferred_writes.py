@@ -97,7 +97,7 @@ def test_retry_after_cancel_and_release_stays_pending(block):
         job.cancel()
         Job.objects.all().force_release()
         job.retry()
-    assert (row(job)["status"], row(job)["round"]) == ("pending", 2)
+    assert (row(job)["status"], row(job)["cancel_requested_at"]) == ("pending", None)
 
 
 @with_and_without_transaction

@@ -65,9 +65,9 @@ def test_manual_retry_records_event():
     with dispatched_by("ann"):
         queryset_for(*jobs).retry()
     queryset_for(*jobs).cancel()
-    queryset_for(*jobs).retry()
+    queryset_for(*jobs).retry(keep_steps=False)
     assert get_events(jobs[0]) == [
-        {"kind": "retried", "by": "ann"},
+        {"kind": "retried", "by": "ann", "kept_steps": True},
         {"kind": "cancelled"},
         {"kind": "retried"},
     ]

@@ -481,6 +481,7 @@ def test_retry_reports_each_outcome(jobs):
         "retried": [],
         "conflicts": [],
         "unfinished": [failed.pk],
+        "omitted": [],
         "locked": [],
         "gone": [],
         "left_cancelled": [],
