@@ -1,10 +1,7 @@
-"""What each release has promised. releases.py lists the releases and their commits.
+"""What earlier releases have been promised: see "Earlier releases" in docs/internals/testing.md.
 
-Their packages and examples come from git. Only a snapshot of each one's public API is
-stored here:
+Their packages and examples come from git. Only a snapshot of the latest one's public API
+is stored here. Never edit it:
 
     python -m tests.released > tests/released/VERSION.json    # snapshot the current code
-
-tests/unit/repository/test_released.py checks every later version against these files.
-Never change or remove an entry of a published release.
 """

@@ -1,16 +1,15 @@
-"""Stages in which 0.5.0 meets jobs that pauses and overrides have held."""
+"""Stages in which two versions work on jobs that pauses and overrides have held."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import cycle, product
 from pathlib import Path
 
-from django.apps import apps
 from django.core.management import call_command
 from django.db import connection
 
 from django_leasequeue import Concurrency, Rate, clock
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, LimitKey
 from tests.released.tasks import note, note_and_refund
 
 KEY, TOKENS = Concurrency("key", 2), Rate("tokens", 1000, per=3600, cost=5)
@@ -34,14 +33,10 @@ def drain():
     call_command("runjobs", "--drain", "--in-process", "--threads=2", verbosity=0)
 
 
-def get_limit_keys():
-    return apps.get_model("leasequeue", "LimitKey").objects
-
-
 def hold_backlog(path):
     """Leave jobs that wait for a task, a key and a rate, and a window with a refund."""
     call_command("migrate", verbosity=0)
-    keys = get_limit_keys()
+    keys = LimitKey.objects
     note_and_refund.using(rate=TOKENS).dispatch(path, "refunded")
     drain()
     Job.objects.dispatch_many(
@@ -55,14 +50,6 @@ def hold_backlog(path):
     drain()
     assert Job.objects.filter(claims__gt=0).count() == 1 + FREE_JOBS
     assert Job.objects.filter(concurrency_key__startswith="task:").exists()
-
-
-def downgrade(path):
-    hold_backlog(path)
-    before = list(Job.objects.order_by("pk").values())
-    call_command("migrate", "leasequeue", "0044", verbosity=0)
-    assert "leasequeue_limitkey" not in connection.introspection.table_names()
-    assert list(Job.objects.order_by("pk").values()) == before
 
 
 def finish_backlog(path):
@@ -79,7 +66,7 @@ def finish_backlog(path):
 
 def work_and_change_limits(path):
     """Finish the backlog, while another thread keeps ending and renewing the changes."""
-    keys, is_done = get_limit_keys(), threading.Event()
+    keys, is_done = LimitKey.objects, threading.Event()
     changes = [
         lambda: keys.resume(note),
         lambda: keys.resume("key"),

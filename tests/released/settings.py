@@ -1,5 +1,7 @@
 """Settings for a small project that works with both a released version and the current code."""
 
+import os
+
 from tests.settings import DATABASES, SECRET_KEY  # noqa: F401
 from tests.settings import LEASEQUEUE as GIVEN
 
@@ -10,3 +12,6 @@ INSTALLED_APPS = [
 ]
 LEASEQUEUE = {"TASK_MODULES": ["tests.released.tasks"], **GIVEN}
 USE_TZ = True
+if "LEASEQUEUE_TEST_BRIDGE" in os.environ:
+    INSTALLED_APPS.append("django_leasequeue.contrib.celery")
+    LEASEQUEUE["CELERY_APP"] = "tests.released.bridge.app"
