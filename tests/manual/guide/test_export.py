@@ -72,19 +72,40 @@ def test_export_in_parts_saves_each_part_once(page, admin_client):
     tasks, starts = page.shop.tasks, []
     page.shop.views.export_orders = tasks.export_orders.using(max_attempts=1)
 
-    def fail_once(start, save_part=tasks.save_part):
+    def fail_once(start, end, save_part=tasks.save_part):
         starts.append(start)
         if starts == [0, 25, 50]:
             raise OSError
-        return save_part(start)
+        return save_part(start, end)
 
     url = admin_client.post("/exports/").url
     page.shop.views.export_orders, tasks.save_part = tasks.export_orders, fail_once
-    with simulate_crash(after="part:25"):
+    with simulate_crash(after="part:25-50"):
         assert [run.word for run in run_jobs(raises=False)] == ["crashed", "failed"]
     Job.objects.get().retry()
     run_jobs()
     assert starts == [0, 25, 50, 50]
+    assert_export_is_complete(page, admin_client, url)
+
+
+def test_export_in_parts_is_complete_after_a_change_of_their_size(page, admin_client):
+    page.text = page.text.replace("10_000", "25")
+    page.run("Deploys and crashes")
+    tasks = page.shop.tasks
+    page.shop.views.export_orders = tasks.export_orders
+
+    def deploy(start, end, save_part=tasks.save_part):
+        if (start, end) == (50, 75):
+            tasks.PART_SIZE = 50
+            raise OSError
+        return save_part(start, end)
+
+    url = admin_client.post("/exports/").url
+    tasks.save_part = deploy
+    assert [run.word for run in run_jobs(through=3600)] == [
+        "to be retried",
+        "succeeded",
+    ]
     assert_export_is_complete(page, admin_client, url)
 
 
