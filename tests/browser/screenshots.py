@@ -75,6 +75,7 @@ def get_page_urls():
         "waiting": f"{JOBS}{waiting.pk}/change/",
         "running": f"{JOBS}{running.pk}/change/",
         "confirm": f"{JOBS}{failed.pk}/retry/",
+        "start-over": f"{JOBS}{failed.pk}/start_over/",
         "change": f"{JOBS}{waiting.pk}/modify/",
         "queues": "/admin/leasequeue/queue/",
         "pause": "/admin/leasequeue/queue/add/",

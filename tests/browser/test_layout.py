@@ -119,7 +119,7 @@ def test_lists_fit_a_phone_and_a_desktop(visitor, settings):
 
 
 @pytest.mark.parametrize(
-    "path", ["7/change/", "7/retry/", "dashboard/", "errors/", "tasks/"]
+    "path", ["7/change/", "7/start_over/", "dashboard/", "errors/", "tasks/"]
 )
 def test_long_values_neither_squeeze_columns_nor_widen_the_page(visitor, path):
     paragraph, digest = "A sentence of the answer. " * 30, "0a1b2c3d" * 12
