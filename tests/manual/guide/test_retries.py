@@ -61,14 +61,22 @@ def test_exceptions_that_decide(page):
     ]
 
 
-@pytest.mark.parametrize("error", [Retry(), Snooze(1), Discard(), Cancel()])
-def test_except_exception_swallows_the_exceptions_that_decide(page, error):
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (Retry(), ("to be retried", 1)),
+        (Snooze(1), ("snoozed", 0)),
+        (Discard(), ("failed", 1)),
+        (Cancel(), ("cancelled", 0)),
+    ],
+)
+def test_exceptions_that_decide_pass_except_exception(page, error, outcome):
     def create_label(order_id):
         with suppress(Exception):
             raise error
 
     page.shop.shipping.create_label.side_effect = create_label
-    assert run_once(page) == ("succeeded", 1)
+    assert run_once(page) == outcome
 
 
 def test_order_is_marked_only_after_the_last_attempt(page):

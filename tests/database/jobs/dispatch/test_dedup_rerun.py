@@ -282,7 +282,7 @@ def end_with_forced_release(job):
 
 
 def end_with_release_by_loop(job):
-    assert settle(job, Released(why="timeout_near")) == "written"
+    assert settle(job, Released(why="timeout_near", between_items=True)) == "written"
 
 
 for_each_pause = pytest.mark.parametrize(
