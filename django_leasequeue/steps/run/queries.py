@@ -91,8 +91,6 @@ class StepQueries:
                     lambda: self.store.submit(query, self.job, *args)
                 )
             )
-        except JobRunAborted:
-            raise
         except Exception as error:
             self._on_error(error)
             raise
