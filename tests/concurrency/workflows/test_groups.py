@@ -87,7 +87,7 @@ def test_last_settle_racing_with_manual_cancel():
 
 
 def test_job_dispatched_during_check_keeps_waiting():
-    """A check starts only jobs it already knew of; later ones may await newer members."""
+    """The group looks finished to the check, and then gains a member."""
     last = JobFactory(group="g")
     job = dispatch_after_group()
     Job.objects.filter(pk=last.pk).delete()
@@ -101,9 +101,8 @@ def test_job_dispatched_during_check_keeps_waiting():
             later = dispatch_after_group()
         assert is_waiting(later)
         pause.resume()
-    assert background.result() == 1
-    assert not is_waiting(job)
-    assert is_waiting(later)
+    assert background.result() == 0
+    assert is_waiting(job) and is_waiting(later)
 
 
 def test_late_check_leaves_job_waiting_that_was_just_retried_with_its_group():

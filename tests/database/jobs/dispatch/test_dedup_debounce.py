@@ -147,7 +147,7 @@ def test_due_time_that_an_earlier_release_left_delays_no_manual_retry(running):
     end_with_failure(running)
     Job.objects.update(next_run_at=DatabaseNow(DAY))
     Job.objects.all().retry()
-    assert [job.round for job in claim()] == [2]
+    assert [job.id for job in claim()] == [running.id]
 
 
 @pytest.mark.parametrize(

@@ -105,7 +105,7 @@ def test_prompt_names_the_cause_and_the_cancelled_followers(verb, monkeypatch, c
     text = capsys.readouterr().out
     assert f"Declined: card declined\n  task {TASK}, at shop/prices.py:3" in text
     assert "KeyError" not in text
-    assert ("1 follower would stay cancelled" in text) == (verb == "retry")
+    assert ("cancelled for them are retried too" in text) == (verb == "retry")
 
 
 @pytest.mark.parametrize("name", ["keyerror", "KeyError"])
