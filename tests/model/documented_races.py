@@ -12,7 +12,7 @@ from functools import partial
 from tests.model.reference import (
     TRANSACTIONAL_STATE,
     UNFINISHED_STATUSES,
-    _add_left_out,
+    _add_omitted,
     _waits_for,
     call,
 )
@@ -45,7 +45,7 @@ class DocumentedRace(Enum):
     )
     RESUME_SELECTS_FIRST = (
         "reference/workflows.md#changes-during-a-resume",
-        "A resume selects its jobs first, and retries them later.",
+        "A resume or retry selects its jobs first, and retries them later.",
     )
     WORKER_SKIPS_LOCKED = (
         "reference/transactions.md#what-a-dispatch-locks",
@@ -349,8 +349,14 @@ class Replay:
 
     def retry(self, real, jobs, keep_steps=True, **selection):
         """Retry jobs, including the followers that are cancelled during the call."""
-        names, left_out = self.model._select_for_retry(jobs, **selection)
+        names, omitted = self.model._select_for_retry(jobs, **selection)
         followers, outdated_followers = self.model._plan_followers(names)
+        stopped = self.model._find_stopped_followers(names)
+        waiting = [job.name for job in self.model._get_jobs(stopped) if job.awaits_jobs]
+        if names and self.race_occurs(DocumentedRace.RESUME_SELECTS_FIRST):
+            yield
+            late = self.model._get_jobs(waiting)
+            followers |= {job.name for job in late if job.cancelled_for_predecessor}
         result = yield from self.action(
             "_retry_jobs",
             real,
@@ -358,7 +364,7 @@ class Replay:
             keep_steps=keep_steps,
             resumed=followers,
         )
-        return _add_left_out(result, left_out | outdated_followers)
+        return _add_omitted(result, omitted | outdated_followers)
 
     def resume(self, real, jobs, keep_steps=True):
         """Resume workflows, including the followers that are cancelled during the call."""

@@ -535,24 +535,23 @@ class Model:
         The queryset's filter lists the jobs' ids if `by_id` is True, and may name a
         `status`. Without either, only failed jobs are retried.
         """
-        names, left_out = self._select_for_retry(jobs, outdated, by_id, status)
+        names, omitted = self._select_for_retry(jobs, outdated, by_id, status)
         followers, outdated_followers = self._plan_followers(names)
         result = self._retry_jobs(names | followers, keep_steps, resumed=followers)
-        return _add_left_out(result, left_out | outdated_followers)
+        return _add_omitted(result, omitted | outdated_followers)
 
     def _select_for_retry(self, jobs, outdated=False, by_id=True, status=None):
-        """Return the names of the jobs to retry, and the reason for each that is left out."""
+        """Return the names of the jobs to retry, and of those that are omitted."""
         selected = [job for job in self._get_jobs(jobs) if status in (None, job.status)]
-        left_out = {
-            job.name: "unfinished" if job.status in UNFINISHED_STATUSES else "omitted"
-            for job in selected
-            if not (by_id or status or job.status == "failed")
-        }
-        names = {job.name for job in selected} - left_out.keys()
-        self._cancel_expired(self._get_jobs(names))
+        self._cancel_expired(selected)
+        names, omitted = {job.name for job in selected}, set()
+        if not (by_id or status):
+            omitted = {
+                j.name for j in selected if j.status in ("succeeded", "cancelled")
+            }
         if not outdated:
-            left_out |= dict.fromkeys(self._find_outdated(names), "omitted")
-        return names - left_out.keys(), left_out
+            omitted |= self._find_outdated(names - omitted)
+        return names - omitted, omitted
 
     def _find_outdated(self, names):
         """Return the names of those jobs that expired, or that a newer job has replaced."""
@@ -582,22 +581,26 @@ class Model:
 
         A follower stays cancelled if it needs another job that stays unsuccessful.
         """
-        jobs = [j for j in self._get_jobs(names) if j.status not in UNFINISHED_STATUSES]
-        retried = {job.name for job in jobs}
-
-        def is_stopped_by(job, other):
-            is_stopped = other.cancelled_for_predecessor or other.awaits_jobs
-            return is_stopped and _follows(other, job) and not other.even_if_failed
-
-        stopped = {job.name for job in self._closure(jobs, is_stopped_by)} - retried
+        stopped = self._find_stopped_followers(names)
         outdated = self._find_outdated(stopped)
         candidates = {
             job.name
             for job in self._get_jobs(stopped - outdated)
             if job.cancelled_for_predecessor
         }
-        blocked = self._find_blocked(candidates, retried)
-        return candidates - blocked, dict.fromkeys(outdated, "omitted")
+        blocked = self._find_blocked(candidates, retried=names)
+        return candidates - blocked, outdated
+
+    def _find_stopped_followers(self, names):
+        """Return the jobs that need these finished jobs, and wait or were cancelled for that."""
+
+        def stops(job, other):
+            is_stopped = other.awaits_jobs or other.cancelled_for_predecessor
+            return is_stopped and _follows(other, job) and not other.even_if_failed
+
+        jobs = [j for j in self._get_jobs(names) if j.status not in UNFINISHED_STATUSES]
+        finished = {job.name for job in jobs}
+        return {job.name for job in self._closure(jobs, stops)} - finished
 
     def _retry_jobs(self, jobs, keep_steps, resumed):
         """Make finished jobs pending again, unless another job now holds their dedup id.
@@ -1945,12 +1948,10 @@ def _group_by_result(jobs, operation):
     return names_by_result
 
 
-def _add_left_out(result, reasons):
-    """Add the jobs that a retry has left out to its result, unless they came back as followers."""
-    listed = set().union(*result.values())
-    for name in reasons.keys() - listed:
-        result.setdefault(reasons[name], set()).add(name)
-    return result
+def _add_omitted(result, names):
+    """Add the omitted jobs to a retry's result, except those that it lists as followers."""
+    omitted = names.difference(*result.values())
+    return result | {"omitted": omitted} if omitted else result
 
 
 def _truthy_names(**conditions):

@@ -682,6 +682,14 @@ REGRESSION_SCENARIOS = {
         "supersedes-running-rerun-atomic"
     ],
     "newest_job_is_named_in_the_mark": SCENARIOS["supersedes-running-supersedes"],
+    "retried_job_waits_for_its_retried_group": SCENARIOS[
+        "retry-after_group-cancelled-check"
+    ],
+    "job_retried_after_its_selection_is_unfinished": Scenario(
+        [dispatch(1), call("cancel", jobs=[1])],
+        call("retry", jobs=[1], by_id=False, status="cancelled"),
+        call("retry", jobs=[1]),
+    ),
     "resumed_job_is_not_also_left_cancelled": Scenario(
         [dispatch(1), *claim_and_settle(1, "Failed")],
         call("resume_jobs", jobs=[1]),
