@@ -371,7 +371,10 @@ def _iter_stored_events(job: Job) -> Iterator[Event]:
             )
         elif kind in _get_message_templates():
             plain, with_name = _get_message_templates()[kind]
-            if kind == events.RETRIED and data.get("kept_steps"):
+            if data.get("kept_steps") and not data.get("resumed"):
+                plain = _("Manually retried, keeping its steps.")
+                with_name = _("Manually retried by %(by)s, keeping its steps.")
+            elif data.get("kept_steps"):
                 plain = _("Resumed with its workflow, keeping its steps.")
                 with_name = _("Resumed with its workflow by %(by)s, keeping its steps.")
             elif kind == events.RETRIED and data.get("resumed"):
