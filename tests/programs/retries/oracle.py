@@ -60,6 +60,9 @@ class OracleContext:
 
     def _refuse(self):
         self.is_refused = True
+        for name in self.failed:
+            if not self._is_final(self.errors[name]):
+                del self.errors[name]
         raise Refused
 
     @contextmanager

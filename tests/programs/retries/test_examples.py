@@ -30,7 +30,7 @@ EXAMPLES = {
         """
         context.each("loop", ["a", "b"], lambda x: catch(charge, x))
         """,
-        ["a: refused"],
+        ["a: refused", "a b: refused", "b: succeeded"],
     ),
     "item may return after a fallback": (
         """
@@ -88,6 +88,17 @@ EXAMPLES = {
             raise Retry
         """,
         ["a invoice: refused"],
+    ),
+    "manual retry doesn't replay a refused Retry": (
+        """
+        def pay():
+            if catch(charge, "a"):
+                work("invoice")
+            if is_first():
+                raise Retry
+        context.step("pay", pay)
+        """,
+        ["a invoice: refused", ": succeeded"],
     ),
     "Snooze from None keeps a final error": (
         """
