@@ -118,9 +118,12 @@ class QueueShop(Shop):
             with SIMULATIONS[self.fault.kind](after="work"):
                 self.context.inject_fault("work", raise_on_crash=True)
 
+    def has_done(self, work):
+        return any(done.label == work.label for done in self.log)
+
     def note(self, work, error):
         # A retry may call a failed step again. The tests in retries/ check when it does.
-        if not (error and self.outages and work.label in [w.label for w in self.log]):
+        if not (error and self.outages and self.has_done(work)):
             super().note(work, error)
 
     def look_up(self, label):

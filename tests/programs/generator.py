@@ -131,6 +131,8 @@ class Generator:
             self.write_dispatch: 1,
             self.write_sleep: 3,
             self.write_answered_wait: 1,
+            # A late run skips reminders, and a parallel sleep can delay the run.
+            self.write_reminders: 1 * (not self.is_parallel),
             self.write_failing_step: 6 * bool(scope.caught),
             self.write_jump: 3 if scope.jumps else 0.5 * (scope.depth > 1),
         }
@@ -144,7 +146,7 @@ class Generator:
                 self.write_branch: 2,
                 self.write_except: 6,
                 self.write_finally: 2,
-                self.write_reminder: 2,
+                self.write_repeated_wait: 2,
                 self.write_parallel: 8 * self.is_parallel,
             }
         return self.random.choices(list(weights), list(weights.values()))[0]
@@ -181,7 +183,16 @@ class Generator:
         wait = self.call("wait_for", signal, "DAY")
         return [self.ask(scope, signal), self.assign(wait)]
 
-    def write_reminder(self, scope):
+    def write_reminders(self, scope):
+        """Wait for a signal, which comes after the first reminder, or else never."""
+        signal, label = self.name("answer", scope), self.name("remind", scope)
+        ask = f"shop.ask({label}, {signal}, at_once={self.chance(0.5)})"
+        remind = f"remind=lambda: {self.pick(ask, f'shop.work({label})')}"
+        wait = self.call("wait_for", signal, "DAY * 9 // 4", remind, "remind_every=DAY")
+        lines = ["try:", *indent([self.assign(wait)]), "except SignalTimeout:"]
+        return [*lines, *indent([f"{self.result} = None"])]
+
+    def write_repeated_wait(self, scope):
         """Wait up to three times for a signal, which comes after one of the timeouts or never."""
         signal, answer = self.name("answer", scope), self.variable("result")
         lines = [*self.block(scope, 1), f"{answer} = None"]

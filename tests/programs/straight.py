@@ -7,6 +7,7 @@ from django.db import transaction
 from django.db.models import QuerySet
 
 from django_leasequeue.exceptions import SignalTimeout
+from tests.programs.shop import DAY
 
 
 def iterate(items, chunk_size):
@@ -49,9 +50,13 @@ class StraightContext:
         self._use(name)
         self.shop.day += 1
 
-    def wait_for(self, name, timeout):
-        if name not in self.shop.answers:
+    def wait_for(self, name, timeout, remind=None, remind_every=None):
+        while remind and timeout > remind_every and name not in self.shop.answers:
             self.shop.day += 1
+            timeout -= remind_every
+            remind()
+        if name not in self.shop.answers:
+            self.shop.day += timeout // DAY
             self.shop.timeouts.add(name)
             raise SignalTimeout(0, name)
         self._use(name)
@@ -77,8 +82,8 @@ class StraightContext:
     async def asleep(self, name, duration):
         self.sleep(name, duration)
 
-    async def await_for(self, name, timeout):
-        return self.wait_for(name, timeout)
+    async def await_for(self, *args, **kwargs):
+        return await sync_to_async(self.wait_for)(*args, **kwargs)
 
     async def aeach(self, name, items, function, batch_size=None, chunk_size=None):
         self._use(name)

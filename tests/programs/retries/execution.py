@@ -45,7 +45,7 @@ class RetryShop(QueueShop):
 
     def note(self, work, error):
         # A crash may repeat a step. Only the writes of atomic steps must happen once.
-        if not (self.fault.may_repeat_work and work in self.log):
+        if not (self.fault.may_repeat_work and self.has_done(work)):
             self.log.append(work)
 
     def count_retries(self, label):
