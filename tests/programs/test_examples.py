@@ -56,6 +56,21 @@ EXAMPLES = {
             except SignalTimeout:
                 return context.step("ask", shop.ask, "ask", "approval", at_once=True)
     """,
+    "signal that answers a reminder": """
+        def program(context, shop):
+            def remind():
+                shop.ask("remind", "approval", at_once=True)
+            return context.wait_for("approval", 3 * DAY, remind=remind, remind_every=DAY)
+    """,
+    "item that ends while another coroutine pauses": """
+        async def program(context, shop):
+            def handle(item):
+                shop.work(f"item:{item}")
+            async def pause():
+                await context.astep("work", shop.work, "work")
+                await context.asleep("nap", DAY)
+            await gather(context.aeach("loop", range(2), handle), pause())
+    """,
     "library error between a replayed error and its fallback": """
         def program(context, shop):
             try:
