@@ -73,16 +73,13 @@ def shrinking_comparison():
         (["terminate", "dedup"], TERMINATION_WEIGHTS),
         (["queues", "concurrency"], RECOVERY_WEIGHTS),
         (["unrepeatable", "loops"], INTERRUPTION_WEIGHTS),
-        (["after", "groups"], RETRY_WEIGHTS),
-        (["dedup", "supersedes", "expires"], RETRY_WEIGHTS),
         (["costs", "queues"], COST_WEIGHTS),
         (["live limits", "concurrency", "queues"], LIVE_LIMIT_WEIGHTS),
         (["live limits", "costs"], LIVE_LIMIT_WEIGHTS),
         (["live limits", "supersedes", "tasks"], LIVE_LIMIT_WEIGHTS),
     ],
     ids=[
-        *("long_work", "shares", "termination", "recovery", "interruptions"),
-        *("retried_followers", "outdated_jobs", "costs"),
+        *("long_work", "shares", "termination", "recovery", "interruptions", "costs"),
         *("live_keys", "live_rates", "live_tasks"),
     ],
 )
@@ -92,6 +89,22 @@ def test_feature_with_two_others(features, weights, seed):
     with shrinking_comparison() as comparison:
         for _ in range(40):
             comparison.step(calls.draw_call(rng, comparison.model, weights))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    "features",
+    [["after", "groups"], ["dedup", "supersedes", "expires"]],
+    ids=["followers", "outdated_jobs"],
+)
+def test_manual_retries(features, seed):
+    rng = random.Random(seed)
+    calls = SeededCalls([*features, *rng.sample(list(FEATURES), 2)])
+    with shrinking_comparison() as comparison:
+        for _ in range(40):
+            call_ = calls.draw_call(rng, comparison.model, RETRY_WEIGHTS)
+            # Comparing the states takes most of a step's time.
+            comparison.step(call_, compare="retry" in call_.operation)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
