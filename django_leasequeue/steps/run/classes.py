@@ -6,6 +6,7 @@ bases, since no `except` clause can name that class. A clause can name a class t
 
 import sys
 from importlib.util import find_spec
+from types import ModuleType
 from typing import Any
 
 from django_leasequeue.tasks.tracebacks import get_class_path
@@ -32,8 +33,9 @@ def get_exception_class(path: str) -> type[BaseException] | None:
     module, names = _split_path(path)
     value: Any = sys.modules.get(module)
     for name in names:
-        # getattr() would call a module's __getattr__(), which may import.
-        value = getattr(value, "__dict__", {}).get(name)
+        # A module's __getattr__() may import. A relation creates its exception on first use.
+        is_module = isinstance(value, ModuleType)
+        value = vars(value).get(name) if is_module else getattr(value, name, None)
     is_class = isinstance(value, type) and issubclass(value, BaseException)
     return value if is_class else None
 

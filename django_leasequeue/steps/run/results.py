@@ -62,7 +62,7 @@ class StepResults:
             if inspect.iscoroutine(value) or inspect.isgenerator(value):
                 raise  # The work hasn't been done.
             error.add_note(
-                "The step has run. resume(keep_steps=True) continues after it, provided that "
+                "The step has run. A manual retry continues after it, provided that "
                 "the task doesn't use the value."
             )
             missing = {"object": ["missing", type(value).__name__, {}]}

@@ -348,7 +348,7 @@ def test_job_with_a_reused_id_has_only_its_own_steps(function):
 
     CALLS.clear()
     with (
-        temporary_task(pay, takes_context=True, max_attempts=2) as task,
+        temporary_task(pay, takes_context=True, max_attempts=1) as task,
         moving_clock(),
     ):
         for who in ("first", "second"):

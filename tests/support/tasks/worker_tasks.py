@@ -396,14 +396,6 @@ def hold_gil(path):
         pass
 
 
-@task
-def dispatch_children(number, path):
-    """Dispatch `number` jobs that are due immediately."""
-    from django_leasequeue.models import Job
-
-    Job.objects.dispatch_many([pass_gate.spec(path, n) for n in range(number)])
-
-
 def _append_line(path, line):
     # One unbuffered append writes the line atomically, whether `path` is a FIFO or a regular file.
     with open(path, "ab", buffering=0) as file:

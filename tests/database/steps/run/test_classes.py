@@ -2,8 +2,11 @@
 
 import importlib
 import sys
+from contextlib import suppress
 
 import pytest
+from django.contrib.auth.models import Permission
+from django.core.exceptions import ObjectDoesNotExist
 
 from django_leasequeue.models import Job
 from tests.support.long_work import job_of, outcomes
@@ -132,3 +135,18 @@ def test_class_that_is_not_imported_is_replaced_by_its_bases(deploy):
         deploy(FIRST_RELEASE)
         assert outcomes(through=61) == ["succeeded"]
     assert calls == ["invoice"] and "bank" not in sys.modules
+
+
+def test_class_that_a_relation_creates_on_first_use_is_found():
+    def read(context):
+        with suppress(ObjectDoesNotExist):
+            context.step("read", lambda: Permission().content_type)
+        context.step("fallback", int)
+        context.sleep("pause", 60)
+
+    with job_of(read):
+        assert outcomes() == ["snoozed"]
+        # A new process hasn't read this cached property.
+        old = vars(Permission.content_type).pop("RelatedObjectDoesNotExist")
+        old.__name__ = old.__qualname__ = "Unloaded"
+        assert outcomes(through=61) == ["succeeded"]

@@ -115,6 +115,16 @@ def test_task_cannot_skip_its_wait_by_catching_the_error_of_a_reminder():
     assert service.calls == ["remind"]
 
 
+@pytest.mark.parametrize("method", ["step", "sleep"])
+def test_reminder_cannot_use_the_context(method):
+    def task(context):
+        argument = pytest.fail if method == "step" else 60
+        wait(partial(getattr(context, method), "mail", argument))(context)
+
+    with pytest.raises(JobFailed, match=r"StepRefused.*`remind` is a step already"):
+        finish(task)
+
+
 def test_each_item_of_a_loop_has_its_own_reminders():
     service = Service()
 

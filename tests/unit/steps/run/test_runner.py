@@ -47,7 +47,7 @@ class InMemoryStepStore:
     def read_results(self, job, names):
         return self._answer("results", {name: self.recorded[name] for name in names})
 
-    def replace_records(self, job, kind, columns_by_name):
+    def replace_errors(self, job, columns_by_name):
         return self._answer("errors", True)
 
     def record_step(self, job, name, result, seconds, first, details):
