@@ -121,17 +121,14 @@ EXAMPLES = {
         """,
         ["a cleanup: to be retried", "a: succeeded"],
     ),
-    "catch-all lets Snooze pass": (
+    "error stays final in a run that doesn't reach the later step": (
         """
-        def poll():
-            if is_first():
-                raise Snooze(1)
-        try:
-            context.step("poll", poll)
-        except Exception:
-            work("alert")
+        if (error := catch(charge, "a")) and not is_first():
+            raise error
+        work("invoice")
+        raise Incomplete
         """,
-        [": snoozed", ": succeeded"],
+        ["a invoice: to be retried", ": failed"],
     ),
     "manual retry continues a cancelled job": (
         """
@@ -169,6 +166,21 @@ def test_each_interruption_alone(name):
     source = write(EXAMPLES[name][0])
     for fault in list_single_faults(check(source, Fault()), INTERRUPTIONS):
         check(source, fault)
+
+
+@pytest.mark.parametrize("statement", ["Retry", "Snooze(1)", "Discard", "Cancel"])
+def test_catch_all_lets_a_step_end_the_run(statement):
+    body = f"""
+        def poll():
+            if is_first():
+                raise {statement}
+            shop.work("poll")
+        try:
+            context.step("poll", poll)
+        except Exception:
+            work("alert")
+    """
+    assert summarize(check(write(body), Fault()))[1:] == ["poll: succeeded"]
 
 
 @pytest.mark.parametrize("way", CATCHES)
