@@ -33,13 +33,15 @@ def check_integer(
         raise ValueError(f"{label} must be at most {maximum:,}.")
 
 
-def check_boolean(label: str, value: Any) -> None:
+def check_boolean(label: str, value: Any, *, strict: bool = False) -> None:
     """Raise TypeError unless the value is a bool, 0, 1, None or a string that bool() reads right.
 
-    Flags often come from the environment, where "False" would count as true.
+    Flags often come from the environment, where "False" would count as true. With
+    `strict`, only a bool is accepted.
     """
     accepted = (True, False, None, "", "1", "on", "t", "true", "y", "yes")
-    if (value.lower() if isinstance(value, str) else value) not in accepted:
+    flag = value.lower() if isinstance(value, str) else value
+    if not (isinstance(value, bool) if strict else flag in accepted):
         raise TypeError(f"{label} must be True or False, not {value!r}.")
 
 

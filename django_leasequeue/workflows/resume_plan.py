@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
 from django_leasequeue.jobs.actions.retry_order import DependencyNode
 from django_leasequeue.jobs.actions.selection import without_ordering
 from django_leasequeue.jobs.rows import events
@@ -90,13 +91,14 @@ class ResumePlan(NamedTuple):
 
     - `to_retry`: the failed jobs, and the followers that were cancelled for them.
     - `waiting`: pending followers of those jobs. A worker may be about to cancel them.
-    - `cannot_start`, `left_cancelled`: see ResumeResult.
+    - `cannot_start`, `left_cancelled`, `omitted`: see ResumeResult.
     """
 
     to_retry: set[int]
     waiting: set[int]
     cannot_start: set[int]
     left_cancelled: set[int]
+    omitted: set[int]
 
 
 class ReadLimit(NamedTuple):
@@ -286,6 +288,8 @@ class Workflow:
         waiting = self.get_ids_in_state(State.AWAITS_PREDECESSORS)
         if only is not None:
             candidates.intersection_update(only)
+        outdated = find_outdated_jobs(self.rows, candidates)
+        candidates -= outdated
         staying = self.get_ids_in_state(*_UNSUCCESSFUL_STATES) - candidates - retried
         undecided = candidates | waiting
         blocked = self._find_followers_of_removed_jobs(undecided)
@@ -297,6 +301,7 @@ class Workflow:
             waiting=at_risk if only is None else at_risk.intersection(only),
             cannot_start=candidates & blocked,
             left_cancelled=self.get_ids_in_state(State.CANCELLED),
+            omitted=outdated,
         )
 
     def _find_strict_followers(self, ids: Set[int], among: set[int]) -> set[int]:

@@ -392,11 +392,12 @@ class Replay:
                 sorted(still_startable.intersection(names)),
                 result | staying,
             )
+        outdated = result.get("omitted", set())
         result |= yield from self.action(
             "_retry_jobs", real, names, keep_steps=keep_steps, resumed=names
         )
         result.pop("unfinished", None)
-        return result
+        return _add_omitted(result, outdated)
 
     def apply_action(self, operation, jobs, arguments):
         """Apply a queryset method to the given jobs, with no other call in between."""

@@ -574,20 +574,21 @@ class Model:
             )
 
         jobs = self._get_jobs(names)
-        return {job.name for job in jobs if self._has_expired(job) or is_replaced(job)}
+        return {
+            job.name
+            for job in jobs
+            if self._expires_before(job, self.now) or is_replaced(job)
+        }
 
     def _plan_followers(self, names):
         """Return the followers that a retry of these jobs brings back, and the outdated ones.
 
         A follower stays cancelled if it needs another job that stays unsuccessful.
         """
-        stopped = self._find_stopped_followers(names)
-        outdated = self._find_outdated(stopped)
-        candidates = {
-            job.name
-            for job in self._get_jobs(stopped - outdated)
-            if job.cancelled_for_predecessor
-        }
+        stopped = self._get_jobs(self._find_stopped_followers(names))
+        candidates = {job.name for job in stopped if job.cancelled_for_predecessor}
+        outdated = self._find_outdated(candidates)
+        candidates -= outdated
         blocked = self._find_blocked(candidates, retried=names)
         return candidates - blocked, outdated
 
@@ -614,6 +615,8 @@ class Model:
         def retry(job):
             if job.status in UNFINISHED_STATUSES:
                 return "unfinished"
+            if job.name in closing:
+                return "omitted"
             holders = [holder for other, holder in skipped if _waits_for(job, other)]
             dedup_key = job.queue, job.released_dedup_id
             if job.released_dedup_id and dedup_key in retried:
@@ -652,12 +655,30 @@ class Model:
                 )
             )
             remaining.remove(order[-1])
+        closing = self._find_jobs_closing_cycles(order + remaining)
         return _group_by_result(order + remaining, retry)
+
+    def _find_jobs_closing_cycles(self, jobs):
+        """Return the jobs that would wait for themselves after a retry, and their followers."""
+        waiting = [j for j in self.jobs.values() if j.awaits_jobs or j.after_group]
+        closing = set()
+        for job in jobs:
+            if job.status in UNFINISHED_STATUSES:
+                continue
+            needed = self._closure(
+                [job], lambda a, b: _waits_for(a, b) and b in waiting
+            )
+            if closing & {*job.after} or any(_waits_for(j, job) for j in needed):
+                closing.add(job.name)
+            else:
+                waiting.append(job)
+        return closing
 
     def resume_jobs(self, jobs, keep_steps=True):
         """Retry the failed jobs of these jobs' workflows, and the followers cancelled for them."""
         to_retry, staying = self._plan_resume(self._get_workflow(jobs))
-        return staying | self._retry_jobs(to_retry, keep_steps, resumed=to_retry)
+        result = self._retry_jobs(to_retry, keep_steps, resumed=to_retry)
+        return _add_omitted(staying | result, staying.get("omitted", set()))
 
     def _get_workflow(self, names):
         """Return the names of the jobs in the workflows of the named jobs."""
@@ -687,8 +708,11 @@ class Model:
             j.name for j in jobs if j.status == "failed" or j.cancelled_for_predecessor
         }
         left_cancelled = {j.name for j in jobs if j.status == "cancelled"} - candidates
+        outdated = self._find_outdated(candidates)
+        candidates -= outdated
         blocked = self._find_blocked(candidates)
         staying = {
+            "omitted": outdated,
             "cannot_start": candidates & blocked,
             "left_cancelled": left_cancelled,
         }
@@ -1951,7 +1975,9 @@ def _group_by_result(jobs, operation):
 def _add_omitted(result, names):
     """Add the omitted jobs to a retry's result, except those that it lists as followers."""
     omitted = names.difference(*result.values())
-    return result | {"omitted": omitted} if omitted else result
+    if omitted:
+        return result | {"omitted": omitted | result.get("omitted", set())}
+    return result
 
 
 def _truthy_names(**conditions):

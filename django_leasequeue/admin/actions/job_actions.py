@@ -203,7 +203,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         )
         unnamed = find_unnamed_cancelled_ids(request, job_action, jobs_by_id)
         ids = [pk for pk in jobs_by_id if pk not in unnamed]
-        outdated = find_outdated_ids(job_action, ids)
+        outdated = find_outdated_ids(job_action, {i: jobs_by_id[i].status for i in ids})
         skipped = dict.fromkeys(unnamed, _UNNAMED_EFFECT)
         skipped |= dict.fromkeys(outdated, _OUTDATED_EFFECT)
         return self._render_confirmation(

@@ -11,24 +11,15 @@ from django.http import HttpRequest
 from django_leasequeue.admin.actions.action_descriptions import JobAction
 from django_leasequeue.admin.base import get_job_table
 from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
-from django_leasequeue.jobs.rows.batching import filter_in_batches
 from django_leasequeue.states import Status
 
 
-def find_outdated_ids(job_action: JobAction, ids: list[int]) -> set[int]:
+def find_outdated_ids(job_action: JobAction, statuses: Mapping[int, str]) -> set[int]:
     """Return the jobs that the action skips because they expired or were replaced."""
-    if not job_action.retries_jobs:
-        return set()
-    rows = get_job_table()
-    if job_action.skips_succeeded_jobs:
-        # find_outdated_jobs() assumes that a successor among the ids is retried too.
-        ids = [
-            pk
-            for jobs in filter_in_batches(rows, ids)
-            for pk, status in jobs.values_list("pk", "status")
-            if status != Status.SUCCEEDED
-        ]
-    return find_outdated_jobs(rows, ids)
+    # find_outdated_jobs() assumes that a successor among the ids is retried too.
+    skipped = Status.SUCCEEDED if job_action.skips_succeeded_jobs else None
+    ids = [pk for pk, status in statuses.items() if status != skipped]
+    return find_outdated_jobs(get_job_table(), ids if job_action.retries_jobs else ())
 
 
 def find_unnamed_cancelled_ids(

@@ -99,7 +99,7 @@ RETRY = Action(
         ),
         "unfinished": ResultMessages("they are pending or running"),
         "omitted": ResultMessages(
-            "they expired or were replaced by a newer job; retry them by id"
+            "they would wait for themselves, expired or were replaced; retry them by id"
         ),
         **_COMMON_RESULT_MESSAGES,
         "busy": ResultMessages(
@@ -126,6 +126,7 @@ RESUME = Action(
             json_key="locked",
         ),
         "gone": _COMMON_RESULT_MESSAGES["gone"],
+        "omitted": RETRY.messages_by_field["omitted"],
     },
 )
 RUN_NOW = Action(

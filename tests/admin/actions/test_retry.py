@@ -195,7 +195,7 @@ def test_outdated_job_is_retried_only_on_its_own_page(admin_client, action):
     assert outdated[2].startswith("not changed: it expired")
     html = confirm_action(admin_client, html)
     assert "1 job will" in html
-    assert f"expired or was replaced by a newer job: {expired.pk}." in html
+    assert f"by a newer job, or would wait for itself: {expired.pk}." in html
     assert job_statuses() == ["cancelled", "pending"]
     assert "but would run" in page(admin_client, f"{JOBS}{expired.pk}/{action}/")
     press(admin_client, action, expired, "page")
@@ -211,5 +211,5 @@ def test_job_that_is_replaced_before_the_confirmation_is_skipped(
     html = request_action(admin_client, "retry", old, *[new] * is_selected)
     assert 'value="Retry: 1 job"' in html
     finish("succeeded", new)
-    assert f"by a newer job: {old.pk}." in confirm_action(admin_client, html)
+    assert f"would wait for itself: {old.pk}." in confirm_action(admin_client, html)
     assert job_statuses() == ["failed", "succeeded"]

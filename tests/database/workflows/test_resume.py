@@ -73,7 +73,15 @@ def test_async_resume(broken, on):
 
 def test_removed_job_is_gone(broken):
     select(broken[-1]).remove()
-    assert broken[-1].resume() == (set(), set(), set(), {}, set(), pks(broken[-1]))
+    assert broken[-1].resume() == (
+        set(),
+        set(),
+        set(),
+        {},
+        set(),
+        pks(broken[-1]),
+        set(),
+    )
 
 
 @pytest.mark.parametrize("field", ["cannot_start", "left_cancelled", "conflicts"])
@@ -238,6 +246,7 @@ def test_command_reports_jobs_that_stay():
     with pytest.raises(CommandError, match="2 jobs were not changed"):
         run_command(a.pk, 2**70, "--yes", "--json", out=(out := StringIO()))
     assert json.loads(out.getvalue()) == {
+        "omitted": [],
         "retried": [a.pk],
         "left_cancelled": [b.pk],
         "cannot_start": [c.pk],

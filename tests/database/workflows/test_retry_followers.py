@@ -86,6 +86,38 @@ def test_follower_that_a_newer_job_replaced_stays_cancelled(jobs):
     assert states(*jobs) == ["pending", "cancelled", "cancelled"]
 
 
+@pytest.mark.parametrize("method", ["retry", "resume"])
+def test_follower_that_expired_after_its_cancellation_stays_cancelled(jobs, method):
+    ended = row(jobs[1])["finished_at"] - timedelta(hours=2)
+    select(jobs[1]).update(finished_at=ended, expires_at=ended + timedelta(hours=1))
+    result = getattr(select(jobs[0]), method)()
+    assert (result.retried, result.omitted) == (pks(jobs[0]), pks(jobs[1]))
+    assert states(*jobs) == ["pending", "cancelled", "cancelled"]
+
+
+def test_resume_omits_a_failed_job_that_a_newer_job_replaced(jobs):
+    select(jobs[0]).update(released_dedup_id="k", dedup_hold="finished")
+    JobFactory(succeeded=True, dedup_id="k", args=[3, 4])
+    result = select(jobs[0]).resume()
+    assert (result.omitted, result.cannot_start) == (pks(jobs[0]), pks(*jobs[1:]))
+    assert states(*jobs) == ["failed", "cancelled", "cancelled"]
+
+
+def test_command_does_not_suggest_resuming_an_outdated_follower(jobs, capsys):
+    select(jobs[2]).update(expires_at=row(jobs[2])["finished_at"])
+    call_command("jobs", "retry", jobs[0].pk, "--yes")
+    assert "jobs resume" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("method", "option"),
+    [("retry", "outdated"), ("retry", "keep_steps"), ("resume", "keep_steps")],
+)
+def test_none_is_not_a_flag(method, option):
+    with pytest.raises(TypeError, match=f"{option} must be True or False"):
+        getattr(Job.objects.all(), method)(**{option: None})
+
+
 def test_delayed_follower_keeps_its_due_time():
     first, last = dispatch(*chain(spec(delay=3600), spec(delay=3600)))
     before = row(last)["run_at"]

@@ -10,7 +10,8 @@ from django.db import transaction
 
 from django_leasequeue import Group, chain
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.rows import batching
+from django_leasequeue.exceptions import RetryRefused
+from django_leasequeue.jobs.rows import batching, events
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
@@ -111,11 +112,52 @@ def test_newest_of_two_chains_gets_dedup_ids():
     assert result.conflicts.keys() == {job.pk for job in old}
 
 
-def test_jobs_with_circular_dependency_are_retried():
+def test_retry_does_not_restore_a_circular_dependency():
     jobs = dispatch([spec(after=Group("g"))])
     jobs += dispatch([spec(after=jobs[0], group="g")])
     queryset_for(jobs).cancel()
-    assert len(queryset_for(jobs).retry().retried) == 2
+    result = queryset_for(jobs).retry()
+    assert (result.retried, result.omitted) == ({jobs[0].pk}, {jobs[1].pk})
+
+
+@pytest.fixture
+def late_member():
+    """Return a failed job that waited for a group, a follower in that group, and its follower."""
+    [join] = dispatch([spec(after_group="g")])
+    queryset_for([join]).update(status="failed", finished_at=DatabaseNow())
+    return [join, *dispatch(chain(spec(group="g", after=join), spec()))]
+
+
+@pytest.mark.parametrize("method", ["retry", "resume"])
+def test_follower_that_would_close_a_cycle_is_omitted(late_member, method):
+    join, tail, last = late_member
+    result = getattr(queryset_for([join]), method)()
+    assert (result.retried, result.omitted) == ({join.pk}, {tail.pk, last.pk})
+    run_jobs()
+    tail.retry()
+    run_jobs()
+    assert states(late_member) == ["succeeded"] * 3
+
+
+def test_retry_does_not_close_a_cycle_with_waiting_jobs(late_member):
+    join, tail, _ = late_member
+    dispatch([spec(group="h", delay=3600)])
+    queryset_for([tail]).update(group="h")
+    dispatch([spec(group="g", after_group="h")])
+    join.retry()
+    with pytest.raises(RetryRefused, match="would wait for itself"):
+        tail.retry()
+
+
+def test_job_waits_for_its_group_after_many_retries(monkeypatch):
+    monkeypatch.setattr(events, "MAX_EVENTS_LENGTH", 500)
+    _, job = dispatch([spec(group="g", delay=3600), spec(after_group="g")])
+    for _ in range(8):
+        job.cancel()
+        Job.objects.start_after_groups()
+        dependencies.get_group_wait_queryset(Job.objects.all()).delete()
+        job.retry()
+        assert job.blocked == Blocked.AWAITS_GROUP
 
 
 # --- Followers that stay cancelled after a partial retry
