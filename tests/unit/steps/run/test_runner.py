@@ -40,6 +40,11 @@ class InMemoryStepStore:
     def submit(self, query, job, *args):
         return getattr(self, query.__name__)(job, *args)
 
+    def delete_inherited_records(self, job):
+        future = Future()
+        future.set_result(False)
+        return future
+
     def read_records(self, job, after):
         records = [Record(pk, name, size=1) for pk, name in enumerate(self.recorded)]
         return self._answer("names", records)
@@ -64,7 +69,7 @@ class InMemoryStepStore:
             value = self.overrides.pop(0)
         if value is NEVER:
             return future
-        if isinstance(value, Exception):
+        if isinstance(value, BaseException):
             future.set_exception(value)
         else:
             future.set_result(value)
