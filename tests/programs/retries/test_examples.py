@@ -38,6 +38,15 @@ EXAMPLES = {
         """,
         ["a aa b bb: succeeded"],
     ),
+    "item may return after the fallback of a step that has failed inside": (
+        """
+        def handle(x):
+            if catch(context.step, "pay", charge, x):
+                work("invoice")
+        context.each("loop", ["a"], handle)
+        """,
+        ["a invoice: succeeded"],
+    ),
     "sleep makes no error final": (
         """
         error = catch(charge, "a")
