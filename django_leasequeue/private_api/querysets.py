@@ -57,7 +57,7 @@ def without_slice(queryset: AnyQuerySet) -> AnyQuerySet:
 
 def is_filtered(queryset: QuerySet[Model, object]) -> bool:
     """Return whether filter(), exclude() or none() has restricted the queryset."""
-    return bool(queryset.query.where)
+    return bool(_get_conditions(queryset))
 
 
 def filters_by_value(queryset: QuerySet[Model, object], *names: str) -> bool:
@@ -66,7 +66,6 @@ def filters_by_value(queryset: QuerySet[Model, object], *names: str) -> bool:
     That takes an `exact` or `in` lookup in each alternative of the filter. Negations,
     subqueries and the fields of related rows don't count.
     """
-    query = queryset.query
 
     def lists_values(node: Any) -> bool:
         if isinstance(node, WhereNode):
@@ -76,11 +75,15 @@ def filters_by_value(queryset: QuerySet[Model, object], *names: str) -> bool:
             isinstance(node, Exact | In)
             and node.rhs_is_direct_value()
             and isinstance(node.lhs, Col)
-            and node.lhs.alias == query.base_table
+            and node.lhs.alias == queryset.query.base_table
             and node.lhs.target.name in names
         )
 
-    return lists_values(query.where)
+    return lists_values(_get_conditions(queryset))
+
+
+def _get_conditions(queryset: QuerySet[Model, object]) -> Any:
+    return queryset.query.where
 
 
 def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:
