@@ -16,7 +16,11 @@ from django_leasequeue import clock
 from django_leasequeue.db.errors import is_retryable
 from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.exceptions import JobRunAborted, JobTimeout
-from django_leasequeue.steps.records import CompletedStep, record_step_in_transaction
+from django_leasequeue.steps.records import (
+    CompletedStep,
+    delete_inherited_steps,
+    record_step_in_transaction,
+)
 from django_leasequeue.steps.run.generators import call_sync, run_generator_blocking
 from django_leasequeue.steps.run.results import serialize_result
 from django_leasequeue.worker.error_redaction import redact_error
@@ -55,9 +59,7 @@ def call_and_record_atomically(
                 step.is_recorded and isinstance(error, IntegrityError)
             ):
                 raise
-            elif retries < MAX_RETRIES_AFTER_ROLLBACK and is_retryable(
-                error, connections[step.using]
-            ):
+            elif retries < MAX_RETRIES_AFTER_ROLLBACK and step.can_repeat(error):
                 retries += 1
                 continue
             else:
@@ -87,6 +89,13 @@ class _Transaction:
             self.has_returned = True
             self._record(value, clock.now() - started_at)
             self.is_recorded = True
+
+    def can_repeat(self, error: Exception) -> bool:
+        """Return whether the step can be recorded next time. Delete steps that are in the way."""
+        if isinstance(error, IntegrityError):
+            rows = self._steps.queries.store.get_job_queryset()
+            return delete_inherited_steps(rows, self._steps.job.id)
+        return is_retryable(error, connections[self.using])
 
     def _on_commit(self) -> None:
         self.is_committed = True

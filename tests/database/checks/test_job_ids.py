@@ -343,7 +343,7 @@ def time_out(context, who):
 def test_job_with_a_reused_id_has_only_its_own_steps(function):
     def pay(context, who):
         result = function(context, who)
-        context.sleep("pause", 60)
+        context.sleep("pause", 2000)  # A second sleep would outlast run_jobs().
         return result
 
     CALLS.clear()

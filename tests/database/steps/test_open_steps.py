@@ -60,6 +60,7 @@ def test_loop_keeps_its_start_and_end_and_names_its_last_run():
     job = start()
     save(job, 0)
     began_at = job.claimed_at - DAY
+    Job.objects.update(created_at=began_at)
     Step.objects.update(recorded_at=began_at, attempt=7, worker="other")
     save(job, 1, has_ended=True)
     step = Step.objects.get(recorded_at=began_at, attempt=1, worker=job.worker)

@@ -40,11 +40,6 @@ class InMemoryStepStore:
     def submit(self, query, job, *args):
         return getattr(self, query.__name__)(job, *args)
 
-    def delete_inherited_records(self, job):
-        future = Future()
-        future.set_result(False)
-        return future
-
     def read_records(self, job, after):
         records = [Record(pk, name, size=1) for pk, name in enumerate(self.recorded)]
         return self._answer("names", records)
