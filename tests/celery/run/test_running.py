@@ -238,6 +238,8 @@ def test_request_of_a_handler_is_a_failure(celery_task, error):
 
     result = work.apply_async(link_error=echo.si("errback"))
     assert (run_all(), result.state) == (["failed", "succeeded"], "FAILURE")
+    with pytest.raises(RuntimeError):
+        result.get()
 
 
 @pytest.mark.parametrize("is_grouped", [False, True])
