@@ -88,7 +88,7 @@ def delay_to_seconds(value: Duration, *, label: str) -> float:
 
 
 class Inherit(Enum):
-    """Sentinel for "use the default", for options where None means "disabled"."""
+    """Sentinel for "use the default", for options where None doesn't mean that."""
 
     INHERIT = "inherit"
 
@@ -98,17 +98,35 @@ class Inherit(Enum):
 
 INHERIT: Final = Inherit.INHERIT
 # The types accepted by the `timeout` and `expires` options of a dispatch.
-TimeoutOption: TypeAlias = Duration | Inherit | None
+TimeoutOption: TypeAlias = Duration | Inherit
 ExpiresOption: TypeAlias = Duration | datetime | Inherit | None
 
 
-def check_time_limit(option: str, value: Duration | None) -> float | None:
+def check_time_limit(
+    option: str, value: Duration | None, no_limit: str = "None"
+) -> float | None:
     """Validate an optional positive duration, and return it in seconds (or None)."""
     if value is None:
         return None
     limit = to_seconds(value, label=option)
     if limit == 0:
         raise ValueError(
-            f"{option} must be more than 0 seconds; use None for no limit."
+            f"{option} must be more than 0 seconds; use {no_limit} for no limit."
         )
     return limit
+
+
+def check_timeout(value: Duration | None) -> float | None:
+    """Validate a timeout, and return it in seconds, or None for no limit."""
+    return None if value == math.inf else check_time_limit("timeout", value, "math.inf")
+
+
+def check_job_timeout(value: Duration | None) -> float:
+    """Validate the timeout of one job, and return it in seconds, or 0 for no limit."""
+    # For most other options of a dispatch, None selects the task's value.
+    if value is None:
+        raise TypeError(
+            "timeout=None is ambiguous. Leave it out to keep the task's time limit, or "
+            "pass math.inf for no limit."
+        )
+    return check_timeout(value) or 0.0

@@ -1,5 +1,7 @@
 """Tests for the options that a duplicate with `replace` passes on."""
 
+from math import inf
+
 import pytest
 from django.db import transaction
 
@@ -29,7 +31,7 @@ def test_passed_options_are_replaced_and_omitted_ones_kept(outcome):
 
 
 def test_batch_can_restore_the_defaults():
-    plain = newest.using(priority=0, timeout=None)
+    plain = newest.using(priority=0, timeout=inf)
     Job.objects.dispatch_many([newest.using(**OPTIONS).spec(1, 1), plain.spec(2, 2)])
     assert Job.objects.values_list("priority", "timeout").get() == (0, 0)
 

@@ -1,13 +1,16 @@
 """Tests for timeout precedence: dispatch, then task, then queue, then project."""
 
 from datetime import timedelta
+from math import inf
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import connection
 
+from django_leasequeue import JobSpec
 from django_leasequeue.checks.tasks import check_atomic_tasks
 from django_leasequeue.conf import conf
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import claim, temporary_task
 from tests.support.scheduling import put_schedule
@@ -28,8 +31,9 @@ def return_time_limit(context):
         ("free", {}, {}, None),
         ("slow", {"timeout": 3000}, {}, 3000),
         ("slow", {"timeout": None}, {}, None),
+        ("slow", {"timeout": inf}, {}, None),
         ("slow", {"timeout": 3000}, {"timeout": timedelta(hours=1)}, 3600),
-        ("slow", {"timeout": 3000}, {"timeout": None}, None),
+        ("slow", {"timeout": 3000}, {"timeout": inf}, None),
         ("free", {"timeout": None}, {"timeout": 500.5}, 500.5),
     ],
 )
@@ -45,11 +49,40 @@ def test_most_specific_timeout_wins(
 
 
 def test_each_job_of_a_batch_has_its_own_timeout():
-    options = [{}, {"timeout": None}, {"timeout": 1.5}]
+    options = [{}, {"timeout": inf}, {"timeout": 1.5}]
     Job.objects.dispatch_many(
         add.using(**job_options).spec(1, 2) for job_options in options
     )
     assert [job.timeout for job in claim()] == [None, 0, 1.5]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: add.using(timeout=None),
+        lambda: add.using(timeout=1).using(timeout=None),
+        lambda: Job.objects.dispatch(add, [1, 2], timeout=None),
+        lambda: async_to_sync(Job.objects.adispatch)(add, [1, 2], timeout=None),
+        lambda: Job.objects.dispatch_many(
+            [add.spec(1, 2), JobSpec(add, [1, 2], timeout=None)]
+        ),
+    ],
+)
+def test_none_is_refused_for_one_job(call):
+    """A function that passes on its optional arguments must not lift the task's limit."""
+    with pytest.raises(TypeError, match=r"Leave it out .* math\.inf"):
+        call()
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("timeout", [None, inf])
+def test_schedule_stores_a_lifted_limit_as_null(timeout):
+    with temporary_task(return_time_limit, takes_context=True, timeout=60) as task:
+        put_schedule(task=task, args=[], timeout=timeout)
+        assert Schedule.objects.get().options == {"timeout": None}
+        Schedule.objects.all().run_now()
+        [ran] = run_jobs()
+    assert (ran.job.timeout, ran.word, ran.job.result) == (0, "succeeded", None)
 
 
 @pytest.mark.parametrize(("value", "id"), [(0, "E004"), (-1, "E004"), ("9", "E003")])
@@ -61,7 +94,7 @@ def test_invalid_timeout_values(settings, value, id):
 
 
 @pytest.mark.parametrize(
-    "options", [{"timeout": None}, {"timeout": 270}, {"queue": "q"}]
+    "options", [{"timeout": inf}, {"timeout": 270}, {"queue": "q"}]
 )
 def test_an_atomic_task_needs_a_limit_on_sqlite(settings, options):
     settings.LEASEQUEUE = {"QUEUES": {"default": {"TIMEOUT": 60}}}
