@@ -451,8 +451,8 @@ def test_form_shows_and_takes_local_time():
     form = JobForm(instance=job)
     assert 'value="2026-07-01 09:30"' in str(form["run_at"])
     form = JobForm({"run_at": "2026-07-01 09:30"}, instance=job)
-    with pytest.warns(RuntimeWarning, match="pass update_fields"):
-        assert form.save().run_at == at
+    assert form.save(commit=False).run_at == at
+    job.save(update_fields=["run_at"])
     assert raw_datetime("run_at", job) == "2026-07-01 12:00:00.000000"
 
 

@@ -1,6 +1,7 @@
 """A common mistake either works as meant, or gets a message that says what to write."""
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.dispatch import Signal
 from django.http import HttpRequest
 
@@ -70,10 +71,32 @@ def test_task_as_receiver_or_admin_action_warns():
             assert task(None, HttpRequest(), Job.objects.none()) == 7
 
 
-def test_saving_an_outdated_job_warns_before_it_writes():
-    job, _ = add.dispatch(1, 2)
+def test_saving_an_outdated_job_is_refused():
+    dispatched, _ = add.dispatch(1, 2)
+    pending = Job.objects.get()
     run_jobs()
-    with pytest.raises(RuntimeWarning, match="may run twice"):
+    for job in (dispatched, pending):
+        job.meta["user_id"] = 7
+        for save in (job.save, async_to_sync(job.asave)):
+            with pytest.raises(ValueError, match="pass update_fields"):
+                save()
+    pending.save(update_fields=["meta"])
+    assert Job.objects.values_list("status", "meta").get() == ("succeeded", job.meta)
+
+
+def test_saving_a_finished_job_does_not_undo_its_retry():
+    job = JobFactory(failed=True)
+    Job.objects.all().retry()
+    with pytest.raises(ValueError, match="pass update_fields"):
         job.save()
-    job.save(update_fields=["meta"])
-    assert row(job)["status"] == "succeeded"
+    assert row(job)["status"] == "pending"
+
+
+def test_save_still_inserts():
+    job = Job.objects.get(pk=JobFactory().pk)
+    Job.objects.all().delete()
+    job.save(force_insert=True)
+    job.pk = None
+    job.save()
+    JobFactory.build().save()
+    assert Job.objects.count() == 3

@@ -84,7 +84,8 @@ def test_result_not_stored_reason_is_from_current_round():
 
     assert read_after(Succeeded(None, "too large.")) == (job.pk, "too large.")
     assert read_after(Succeeded("null")) is None
-    Job.objects.get(pk=job.pk).save()  # like loaddata, this stores None as NULL
+    # Like loaddata, this stores None as NULL.
+    Job.objects.get(pk=job.pk).save(update_fields=["result"])
     assert get_predecessor_results(Job.objects.all(), follower.pk)[0].result is None
 
 

@@ -8,6 +8,7 @@ from django_leasequeue import history
 from django_leasequeue.exceptions import LeaseQueueWarning
 from django_leasequeue.jobs.why import why
 from django_leasequeue.jobs.why.causes import CauseKind
+from django_leasequeue.utils.caller_warnings import warn_at_caller
 from tests.support import documents
 from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
@@ -32,8 +33,8 @@ def test_filter_applies_only_to_the_warnings_of_the_package(manual):
     warnings.simplefilter("ignore")
     manual("reference/troubleshooting.md").run("How do I filter the warnings?")
     warnings.warn("Another library's warning.", RuntimeWarning, stacklevel=1)
-    with pytest.raises(LeaseQueueWarning, match="may run twice"):
-        JobFactory().save()
+    with pytest.raises(LeaseQueueWarning, match="Our own"):
+        warn_at_caller("Our own warning.")
 
 
 def test_documented_causes_are_complete():
