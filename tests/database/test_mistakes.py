@@ -59,16 +59,17 @@ def test_lookups_accept_a_task():
             Job.objects.filter(task=value)
 
 
-def test_task_as_receiver_or_admin_action_warns():
+def test_task_as_receiver_or_admin_action_is_refused():
     signal = Signal()
     with temporary_task(lambda *args, **kwargs: 7, name="tests.work") as task:
         signal.connect(task.__wrapped__)
         assert signal.send(None)[0][1] == task(1, 2, 3, signal="stop") == 7
         signal.connect(task)
-        with pytest.warns(RuntimeWarning, match="makes no job"):
+        with pytest.raises(TypeError, match="make no job"):
             signal.send(None)
-        with pytest.warns(RuntimeWarning, match="makes no job"):
-            assert task(None, HttpRequest(), Job.objects.none()) == 7
+        with pytest.raises(TypeError, match="make no job"):
+            task(None, HttpRequest(), Job.objects.none())
+        assert task(None, HttpRequest(), 3) == 7
 
 
 def test_saving_an_outdated_job_is_refused():

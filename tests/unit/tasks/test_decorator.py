@@ -116,11 +116,11 @@ def test_async_task_is_detected_as_a_coroutine_function():
             senders.append(sender)
 
     notify_task = task(name="notify_task")(Teller())
-    with pytest.warns(RuntimeWarning, match="makes no job"):
+    with pytest.raises(TypeError, match="make no job"):
         sold.send("a")
     async_to_sync(notify)("b")
     async_to_sync(notify_task)("c")
-    assert senders == ["a", "b", "c"]
+    assert senders == ["b", "c"]
     assert task(name="again")(notify).options.is_async and notify_task.options.is_async
     assert not iscoroutinefunction(add)
 
