@@ -38,6 +38,7 @@ from django.utils.safestring import SafeString
 
 from django_leasequeue import typed_json
 from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue.utils.read_only import PLAIN_TYPES
 from django_leasequeue.utils.storable_text import find_unstorable_character
 
 # Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
@@ -317,7 +318,7 @@ def _validate_json_value(
     stack: list[_ValueToValidate] = [(root, None, None)]
     while stack:
         value, parent, key = stack.pop()
-        value_type = type(value)
+        value_type = PLAIN_TYPES.get(type(value), type(value))
         if convert or (members and is_str_or_int_enum(value_type)):
             value_type = _get_json_type(value_type)
         try:
