@@ -144,14 +144,14 @@ def test_different_functions_with_the_same_name_are_rejected(module, one, other)
         importlib.import_module("wrapped")
 
 
-def test_second_def_replaces_a_task_with_a_warning(module):
+def test_second_def_of_a_task_is_rejected(module):
+    """The second function would run the jobs of the first, and replace its schedule."""
     source = "@task(schedule=every(minutes=1))\ndef mail(): return {}\n"
     module(
         "from django_leasequeue import every\n" + source.format(1) + source.format(2)
     )
-    with pytest.warns(RuntimeWarning, match="defined twice.* the last one runs"):
+    with pytest.raises(ValueError, match="defined twice, in lines"):
         importlib.import_module("wrapped")
-    assert registry.get("wrapped.mail").func() == 2
 
 
 def test_same_function_name_in_two_modules_is_rejected(module, tmp_path):
