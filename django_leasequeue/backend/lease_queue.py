@@ -142,7 +142,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         """
         jobs = self._get_job_queryset()
         if not self.database:
-            routing.warn_if_routed_out_of_transaction(jobs.db)
+            routing.check_transaction_covers(jobs.db)
         return self._enqueue(task, args, kwargs, jobs)[1]
 
     def _enqueue(

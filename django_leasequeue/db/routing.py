@@ -11,10 +11,10 @@ from contextlib import suppress
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db.transaction import TransactionManagementError
 
 from django_leasequeue.private_api.framework import get_routers
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 
 def has_queue_router() -> bool:
@@ -76,16 +76,16 @@ def check_queue_database(queues: Iterable[str], using: str) -> None:
             )
 
 
-def warn_if_routed_out_of_transaction(using: str) -> None:
-    """Warn if the routers chose a database that the caller's transaction doesn't cover."""
+def check_transaction_covers(using: str) -> None:
+    """Raise an error if the routers chose a database outside the caller's transaction."""
     if (
         using != DEFAULT_DB_ALIAS
         and is_atomic(DEFAULT_DB_ALIAS)
         and not is_atomic(using)
     ):
-        warn_at_caller(
-            f"The job is stored in the database {using!r}, outside your transaction, so it "
-            "can start before your commit and survives a rollback. Dispatch in "
+        raise TransactionManagementError(
+            f"The job would be stored in the database {using!r}, outside your transaction, so "
+            "it could start before your commit and survive a rollback. Dispatch in "
             "transaction.on_commit(). To dispatch at once, name the database, as in "
             f"task.using(database={using!r}) or the OPTIONS of a TASKS backend."
         )

@@ -58,13 +58,6 @@ HARNESS_EDITS = {
 EDITS = [
     # The warnings plugin, which registers this marker, is turned off.
     ("pyproject.toml", "markers = [", 'markers = ["filterwarnings",'),
-    # For the same reason, a warning isn't raised as an error.
-    (
-        "tests/manual/reference/test_scaling.py",
-        "with pytest.raises(RuntimeWarning,",
-        "with __import__('warnings').catch_warnings(action='error'), "
-        "pytest.raises(RuntimeWarning,",
-    ),
     # The other mode patches a private package that is gone.
     ("tests/manual/guesses.py", '["normal", "neutral"]', '["normal"]'),
     # The admin's button for a succeeded job is "Start over".

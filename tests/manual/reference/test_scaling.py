@@ -3,6 +3,7 @@
 import pytest
 from django.contrib.auth.models import User
 from django.db import router, transaction
+from django.db.transaction import TransactionManagementError
 
 from django_leasequeue.models import Job
 from tests import tasks
@@ -47,12 +48,15 @@ def test_dispatch_is_not_part_of_other_database_transaction(jobs_router):
     assert not Job.objects.using("default").exists()
 
 
-def test_dispatch_outside_the_transaction_warns_before_it_writes(jobs_router):
+def test_dispatch_outside_the_transaction_is_refused(jobs_router):
     for dispatch in (
         lambda: tasks.add.dispatch(1, 2),
         lambda: Job.objects.dispatch_many([tasks.add.spec(1, 2)]),
     ):
-        with pytest.raises(RuntimeWarning, match="on_commit"), transaction.atomic():
+        with (
+            pytest.raises(TransactionManagementError, match="on_commit"),
+            transaction.atomic(),
+        ):
             dispatch()
     assert not Job.objects.exists()
     with transaction.atomic(using="other"), transaction.atomic():
@@ -62,7 +66,10 @@ def test_dispatch_outside_the_transaction_warns_before_it_writes(jobs_router):
 @pytest.mark.django_db(databases=["default", "other"])
 def test_transaction_of_a_test_case_does_not_count(jobs_router):
     assert tasks.add.dispatch(1, 2).added
-    with pytest.warns(RuntimeWarning, match="on_commit"), transaction.atomic():
+    with (
+        pytest.raises(TransactionManagementError, match="on_commit"),
+        transaction.atomic(),
+    ):
         tasks.add.dispatch(1, 2)
 
 
