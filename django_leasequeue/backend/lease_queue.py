@@ -56,7 +56,6 @@ from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.tasks.tracebacks import add_task_frame
 from django_leasequeue.tasks.values.serialization import dump, stringify_keys
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 from django_leasequeue.utils.user_code import get_definition_site
 
 if TYPE_CHECKING:
@@ -156,7 +155,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         self.validate_task(task)
         task_options = get_backend_options(task, self.alias)
         if task_options is not registry.get(task.module_path):
-            self._warn_about_ignored_options(task, task_options)
+            self._reject_ignored_options(task, task_options)
         values, kwargs = _normalize_arguments(task, list(args), kwargs)
         options: dict[str, Any] = {
             name: getattr(task, name, None) for name in DISPATCH_ONLY_OPTIONS
@@ -206,16 +205,16 @@ class LeaseQueueBackend(BaseTaskBackend):
             result = results.result_from_job(job, self.alias)
         return dispatch, result
 
-    def _warn_about_ignored_options(
+    def _reject_ignored_options(
         self, task: "Task[..., Any]", options: TaskOptions
     ) -> None:
-        """Warn about OPTIONS that using(backend=...) can't apply to another backend's task."""
+        """Reject OPTIONS that using(backend=...) can't apply to another backend's task."""
         applied = getattr(options.framework_adapter, "defaults", {})
         for name in _OPTIONS_FOUND_BY_TASK_NAME & self.default_task_options.keys():
             is_applied = applied.get(name) == self.default_task_options[name]
             if not is_applied and getattr(task, name, None) is None:
-                warn_at_caller(
-                    f"The {name} of the backend {self.alias!r} doesn't apply to {options.name}, "
+                raise InvalidTask(
+                    f"The {name} of the backend {self.alias!r} can't apply to {options.name}, "
                     f"which has another backend. Define it with @task(backend={self.alias!r}), "
                     f"or give both backends the same {name}."
                 )
