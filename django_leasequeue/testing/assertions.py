@@ -21,7 +21,6 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker, postpone_eager_jobs
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 from django_leasequeue.utils.validation import (
     as_name_tuple,
     check_boolean,
@@ -173,8 +172,8 @@ def assert_idempotent(
 
     This simulates a worker that dies just before it stores the first run's outcome, so
     the job runs again as it would in production. The second run must not change any row
-    of any model, or send any mail. Recorded steps are not repeated, and the first run
-    of an atomic task is rolled back. Other jobs are not run.
+    of any model, send any mail, or dispatch jobs again. Recorded steps are not repeated,
+    and the first run of an atomic task is rolled back. Other jobs are not run.
 
     `ignore` lists the models and fields that may change, such as "shop.Order" or
     "shop.Order.updated_at". `signals` maps the names that the task waits for to their
@@ -196,11 +195,6 @@ def assert_idempotent(
         dispatched = Job.objects.using(alias).filter(pk__gt=pk)
         first_count = dispatched.count()
         outcome = worker.run(worker.claim(pk))
-    if 0 < first_count < dispatched.count() and Job._meta.label not in ignored:
-        warn_at_caller(
-            f"A second run of {options.name} dispatched jobs again. Dispatch in a step or with "
-            "a dedup id, or pass ignore=['leasequeue.Job'] if that does no harm."
-        )
     if isinstance(outcome, Snoozed) and outcome.signal is not None:
         raise AssertionError(
             f"{options.name} waits for a signal. Pass signals={{{outcome.signal!r}: value}}."
@@ -223,6 +217,11 @@ def assert_idempotent(
         raise AssertionError(
             f"A second run of {options.name} changed the effects of the first:\n"
             + "\n".join(differences)
+        )
+    if 0 < first_count < dispatched.count() and Job._meta.label not in ignored:
+        raise AssertionError(
+            f"A second run of {options.name} dispatched jobs again. Dispatch in a step or with "
+            "a dedup id, or pass ignore=['leasequeue.Job'] if that does no harm."
         )
     return job
 
