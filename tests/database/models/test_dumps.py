@@ -8,7 +8,7 @@ from django.apps import apps
 from django.contrib.auth.models import Group
 from django.core import serializers
 from django.core.management import call_command
-from django.db import connection
+from django.db import IntegrityError, connection
 from django.db.models.signals import post_save, pre_delete
 
 from django_leasequeue.db import DatabaseNow
@@ -169,10 +169,26 @@ def test_dispatch_skips_the_id_of_a_loaded_job(load):
     assert pending_arguments() == [[1, 2], [7, 0], [8, 0]]
 
 
-def test_overwritten_job_is_reported_and_leaves_no_rows(load):
-    with pytest.warns(RuntimeWarning, match="'tests.tasks.add'.*`raw`"):
-        load(Group(7, "a"), dumped_job(1, 2), expires=60, after_group="g")
+def test_load_that_would_overwrite_an_unfinished_job_is_refused(load):
+    with pytest.raises(IntegrityError, match=r"'tests\.tasks\.add'.*`raw`"):
+        load(Group(7, "a"), dumped_job(1, 2))
+    assert not Group.objects.exists()
+
+
+def test_fixture_overwrites_a_job_only_once_it_is_cancelled(load):
+    dumped = dumped_job(1, 2)
+    waiting, _ = add.dispatch(3, 4)
+    with pytest.raises(IntegrityError, match=f"unfinished job {waiting.pk}"):
+        load(dumped)
+    assert pending_arguments() == [[3, 4]]
+    waiting.cancel()
+    load(dumped)
     assert pending_arguments() == [[1, 2]]
+
+
+def test_overwritten_job_leaves_no_rows(load):
+    load(Group(7, "a"), dumped_job(7, 0), expires=60, after_group="g")
+    assert pending_arguments() == [[7, 0]]
     assert not Expiry.objects.exists() and not GroupWait.objects.exists()
 
 
