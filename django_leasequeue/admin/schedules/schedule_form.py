@@ -1,6 +1,7 @@
 """The admin form that validates and saves a new or edited schedule."""
 
 import json
+import math
 from copy import copy
 from datetime import datetime
 from typing import Any
@@ -205,6 +206,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         """Raise an exception if the schedule's timing, task, arguments or options are invalid."""
         if not isinstance(data["options"], dict):
             raise TypeError(_("Options must be a JSON object, as in {}."))
+        if data["options"].get("timeout") == math.inf:
+            data["options"]["timeout"] = None  # JSON can't store infinity.
         values = {name: data[name] for name in EDITABLE_FIELDS if name in data}
         schedule: Any = Schedule(**values)
         Recurrence(

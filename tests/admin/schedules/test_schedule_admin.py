@@ -237,6 +237,12 @@ def test_invalid_schedule_is_rejected(admin_client, values, why):
     assert Schedule.objects.count() == 1
 
 
+@pytest.mark.parametrize("timeout", ["null", "1e999"])
+def test_schedule_can_lift_the_time_limit(admin_client, timeout):
+    add_schedule(admin_client, options=f'{{"timeout": {timeout}}}')
+    assert Schedule.objects.get().options == {"timeout": None}
+
+
 def test_form_subclass_can_exclude_fields(db):
     class Short(ScheduleForm):
         class Meta(ScheduleForm.Meta):

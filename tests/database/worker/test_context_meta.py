@@ -89,7 +89,7 @@ def test_meta_can_be_passed_on():
         Job.objects.dispatch_many([bound.spec(meta, meta["tags"], (1, meta["tags"]))])
         assert context.step("read", lambda: meta) == META
         assert context.each("tags", meta["tags"], str) is None
-        context.progress(1, 2, rows=meta["rows"])
+        context.progress(1, 2, data=meta["rows"])
         return meta
 
     with (

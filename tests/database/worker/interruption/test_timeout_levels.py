@@ -62,7 +62,7 @@ def test_each_job_of_a_batch_has_its_own_timeout():
         lambda: add.using(timeout=None),
         lambda: add.using(timeout=1).using(timeout=None),
         lambda: Job.objects.dispatch(add, [1, 2], timeout=None),
-        lambda: async_to_sync(Job.objects.adispatch)(add, [1, 2], timeout=None),
+        lambda: async_to_sync(Job.objects.all().adispatch)(add, [1, 2], timeout=None),
         lambda: Job.objects.dispatch_many(
             [add.spec(1, 2), JobSpec(add, [1, 2], timeout=None)]
         ),
