@@ -67,11 +67,10 @@ FOLLOW_OPTIONS = [{"after": Group("pages")}, {"after_group": "pages"}]
 
 @pytest.mark.parametrize("options", FOLLOW_OPTIONS, ids=str)
 @pytest.mark.parametrize("queues", [("default", "mail"), ("mail", "default")], ids=str)
-@pytest.mark.filterwarnings("ignore:.*outside your transaction")
 def test_follower_of_a_group_in_another_database_is_refused(options, queues, settings):
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": {"mail": {}}}
     follower = add.using(queue=queues[1], **options)
-    with transaction.atomic():
+    with transaction.atomic(), transaction.atomic(using="other"):
         add.using(queue=queues[0], group="pages").dispatch(1, 2)
         with pytest.raises(ValueError, match="group 'pages' are in database"):
             follower.dispatch(1, 2)
@@ -98,12 +97,20 @@ def test_dedup_id_holds_in_the_routed_database():
 
 
 @pytest.mark.parametrize(("alias", "kept"), [("default", ["mail"]), ("other", [])])
-@pytest.mark.filterwarnings("ignore:.*outside your transaction")
 def test_dispatch_joins_only_the_transaction_of_its_database(alias, kept):
     with pytest.raises(ZeroDivisionError), transaction.atomic(using=alias):
-        mail.dispatch(1, 2)
+        mail.using(database="other").dispatch(1, 2)
         raise ZeroDivisionError
     assert stored() == [[], kept]
+
+
+def test_dispatch_that_is_routed_out_of_the_transaction_is_refused():
+    with transaction.atomic():
+        with pytest.raises(transaction.TransactionManagementError, match="on_commit"):
+            mail.dispatch(1, 2)
+        add.dispatch(1, 2)
+        transaction.on_commit(lambda: mail.dispatch(1, 2))
+    assert stored() == [["default"], ["mail"]]
 
 
 @pytest.mark.parametrize("combine", [list, lambda specs: chain(*specs)])
