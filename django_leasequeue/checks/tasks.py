@@ -8,7 +8,6 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from string import Formatter
 from typing import Any
 
@@ -19,14 +18,12 @@ from django.urls import get_resolver
 from django.utils import translation
 
 from django_leasequeue import hooks
-from django_leasequeue.backoff import Exponential, Fixed, Linear
 from django_leasequeue.checks import (
     describe_error,
     make_check_message,
     make_import_error_message,
     register,
 )
-from django_leasequeue.clock import to_seconds
 from django_leasequeue.concurrency import build_queue_concurrency_limit
 from django_leasequeue.conf import conf, get_raw_queue_settings, get_raw_settings
 from django_leasequeue.db import routing
@@ -318,28 +315,6 @@ def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
                     "Write out a fixed datetime, without microseconds. A task finds its "
                     "scheduled time in context.tick.",
                 )
-
-
-@register
-@make_per_task_check
-def check_late_retries(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn if a task's retries continue beyond its expiry, which only limits the first start."""
-    backoff = task.backoff or conf.backoff(task.queue)
-    if (
-        task.module
-        or not task.expires
-        or not isinstance(backoff, Exponential | Fixed | Linear)
-    ):
-        return
-    attempts = min(task.max_attempts or conf.max_attempts(task.queue), 1000)
-    seconds = sum(map(replace(backoff, jitter=0), range(1, attempts)))
-    if seconds > to_seconds(task.expires, label="expires"):
-        yield make_check_message(
-            "W213",
-            f"The task {task.name!r} is retried for {seconds:.0f} s, which is beyond its "
-            "expires. A job that has started no longer expires.",
-            "Lower max_attempts or the backoff, or silence the check if late retries are fine.",
-        )
 
 
 @register

@@ -21,6 +21,7 @@ class ClaimedJobRow(NamedTuple):
     timeout: float | None
     # Seconds until the job expires. None if it has no expiry or has started before.
     expires_in: float | None
+    expires_at: RawTimestamp | None
     # When the job last stopped being blocked. None if it was never blocked.
     unblocked_at: RawTimestamp | None
     trace_context: str | None

@@ -79,7 +79,8 @@ def check_due_before_expiry(using: str, batch: list[PreparedJob]) -> None:
 
 def would_expire_before_due(using: str, holder: Job, prepared: PreparedJob) -> bool:
     """Return whether `holder` would expire before it is due, given a duplicate's expiry."""
-    if prepared.expires is None or holder.started_at is not None:
+    is_in_first_attempt = holder.started_at is not None and not holder.attempts
+    if prepared.expires is None or is_in_first_attempt:
         return False
     now = db.database_now(using)
     at = (

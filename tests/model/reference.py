@@ -260,6 +260,8 @@ class Model:
         # None if a loop did.
         self.suspended_runs = {}
         self.refused_runs = set()  # See may_call_task().
+        # The job's expiry when each run was claimed, and the runs that are retries.
+        self.run_expiries, self.retry_runs = {}, set()
         self.in_transaction = False
 
     def apply(self, call):
@@ -467,7 +469,9 @@ class Model:
         if replace and holder.status == "pending" and not needs_rerun:
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
-            is_too_late = self._expires_before(holder, holder.run_at)
+            is_too_late = self._expires_before(holder, holder.run_at) or (
+                holder.attempts and (holder.expires_at or inf) <= holder.run_at
+            )
             if debounce and holder.attempts and not holder.open_waits:
                 holder.run_at, holder.turn = max(holder.run_at, due_at), None
             elif postpone or holder.open_waits or is_too_late:
@@ -488,6 +492,9 @@ class Model:
             expires_at = holder.expires_at or inf
             if expires_at - holder.claimed_at < 10:
                 holder.expires_at = new.expires_at and max(new.expires_at, expires_at)
+        elif holder.status == "pending" and (holder.expires_at or inf) <= self.now:
+            # The job's retry would fail without doing the duplicate's work.
+            holder.expires_at = new.expires_at if holder.attempts else holder.expires_at
         return outcome
 
     def _set_argument(self, job, arg):
@@ -1342,6 +1349,9 @@ class Model:
         job.claimed_at, job.lease_ends = self.now, self.now + LEASE
         job.is_first_run, job.has_started = not job.has_started, True
         job.awaits_retry = False
+        self.run_expiries[job.name, job.claims] = job.expires_at or inf
+        if not job.attempts:  # The job has started over.
+            self.retry_runs.discard((job.name, job.claims))
         job.is_throttled = (job.task_key, None) in self.overrides
         job.may_be_throttled = job.task_key in self.changed_keys
         self.rate_usage += [
@@ -1404,7 +1414,9 @@ class Model:
         return job
 
     def may_call_task(self, run):
-        """Return whether the worker calls the task, instead of failing it with WorkersLost."""
+        """Return whether the worker calls the task, instead of failing the job."""
+        if run in self.retry_runs and self.run_expiries[run] <= self.now:
+            return False
         return run not in self.refused_runs
 
     def renew(self, token):
@@ -1490,6 +1502,10 @@ class Model:
             return "lost"
         if outcome == "Suspended":
             outcome, value = self._get_suspension_outcome(job, self.suspended_runs[run])
+        if outcome == "RetryLater" and self.run_expiries[run] <= self.now + value:
+            outcome = "Failed"
+        if outcome == "RetryLater" and self.run_expiries[run] < inf:
+            self.retry_runs.add((job.name, job.claims + 1))
         job.attempts += outcome in ("Succeeded", "Failed", "RetryLater")
         job.errors += outcome in ("Failed", "RetryLater")
         if outcome == "Succeeded":

@@ -35,6 +35,11 @@ def test_delay_of_a_retry(option):
     assert get_delay(get_job(result)) == 20
 
 
+def test_expiry_of_a_retry_is_left_to_celery():
+    result = retry_until.apply_async([1], expires=60)
+    assert (run_all(through=0), result.state) == (["to be retried"], "RETRY")
+
+
 def test_default_is_three_retries():
     result = retry_until.delay(4)
     assert run_all() == ["to be retried"] * 3 + ["failed"]
