@@ -26,13 +26,13 @@ from django_leasequeue.conf.settings import RetentionRule
 from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions.selection import JobSelection
+from django_leasequeue.jobs.actions.stored_retention import get_retention
 from django_leasequeue.jobs.rows.batching import (
     RETRY_SECONDS,
     merge_batch_results,
     sorted_id_batches,
 )
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.tasks import registry
 from django_leasequeue.workflows import dependencies, removed_members
 from django_leasequeue.workflows.retention import NeededJobFinder
 
@@ -77,7 +77,7 @@ def prune(
     removed: Counter[str] = Counter()
     prune_batch = _count_prunable if dry_run else _delete_prunable
     for group in _iter_retention_groups(rows, queue):
-        rule = registry.get_retention(group.task, group.queue)[group.status]
+        rule = get_retention(rows.db, group.task, group.queue)[group.status]
         cutoff = _get_prune_cutoff(rows, group, rule)
         if cutoff is None:
             continue

@@ -10,6 +10,7 @@ its statements have no timeout, and pruning calls the project's signal receivers
 import random
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 
 from django.db import connections
 from django.db.models import QuerySet
@@ -17,11 +18,12 @@ from django.db.models import QuerySet
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.actions import remove
+from django_leasequeue.jobs.actions.stored_retention import store_retention
 from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import stack_requests, trends
 from django_leasequeue.monitoring.errors import known_errors
 from django_leasequeue.monitoring.runs import run_counts
-from django_leasequeue.worker.chores.chore import BackgroundChore
+from django_leasequeue.worker.chores.chore import BackgroundChore, Chore
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.reporting.log import logger
@@ -91,12 +93,28 @@ _SLOW_PRUNE_SECONDS = 3.0
 # pruning worker dies, another one takes over when the lease expires.
 _PRUNE_LEASE_SECONDS = 60.0
 _LEASE_RENEWAL_INTERVAL_SECONDS = 10.0
+# Seconds until the retention rules are stored again. An older worker may have replaced them.
+_RECORD_INTERVAL_SECONDS = 600.0
 
 
 def delete_unused_rows(database: str) -> None:
     """Delete everything besides jobs that workers and `prunejobs` prune."""
     Job.objects.using(database).prune_slots()
     stack_requests.delete_expired_requests(database)
+
+
+class RetentionRecorder(Chore):
+    """Stores the tasks' `retention` options, first at the `clock.now()` time `due_at`.
+
+    It runs in the main loop, because a worker may exit before its first pruning.
+    """
+
+    def __init__(self, database: str, due_at: float) -> None:
+        store, action = partial(store_retention, database), "store retention rules"
+        super().__init__(
+            store, _RECORD_INTERVAL_SECONDS, database, action, ends_sleep=False
+        )
+        self.postpone_until(due_at)
 
 
 class Pruner(BackgroundChore):

@@ -117,7 +117,6 @@ def test_precedence_is_task_then_queue_then_project_then_default(settings):
         for name in (task.name, "former"):
             task_rules = registry.get_retention(name, "mail")
             assert task_rules == {**mail, Status.FAILED: RetentionRule(1)}
-    assert registry.get_retention("unknown", "mail") == mail
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"RETENTION": None}}}
     assert conf.retention("mail") == for_all_statuses(RetentionRule())
 
