@@ -13,8 +13,9 @@ Once a minute, workers record that their code still declares its schedules. If t
 few, they update each schedule's row. If there are many, they update a single row in the
 Declaration table.
 
-A schedule that no worker declares any more is disabled. Only workers of the project
-that declared it do this, since other projects that share the database don't know it.
+A worker doesn't fire a schedule that its code no longer declares, and disables it once no
+worker does. Only workers of the project that declared the schedule do this, since other
+projects that share the database don't know it.
 
 Whether a schedule is paused, when it last ran and its counts are always kept, even when
 its task is renamed; see schedules/renames.py.
@@ -53,12 +54,9 @@ from django_leasequeue.schedules.renames import (
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.utils.loggers import PackageLogger
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import ScheduleWithReadTime
-
-logger = PackageLogger("django_leasequeue.worker")
 
 # How often workers compare the schedules in their code with the Schedule table, and how
 # old a row's `seen_at` timestamp may get before they refresh it.
@@ -213,10 +211,8 @@ class ScheduleSynchronizer:
             )
             if name not in self._definitions
             and name not in self._names_awaiting_rename
-            and _is_project_module(module)
+            and is_project_module(module)
         ]
-        if undeclared and self._sync_report.added:
-            self._warn_about_changed_names(set(undeclared))
         for index, names in _enumerate_batches(undeclared if may_disable else []):
             if index:
                 yield
@@ -224,17 +220,6 @@ class ScheduleSynchronizer:
         self._table_stats_at_last_sync = (
             summary if self._table_matches_code and not undeclared else None
         )
-
-    def _warn_about_changed_names(self, undeclared: set[str]) -> None:
-        """Warn about each added schedule that is still active under its former name."""
-        added = {
-            self._definition_digests.get(name): name for name in self._sync_report.added
-        }
-        active = self._enabled_rows_from_code.filter(next_tick__isnull=False)
-        for name, digest in active.values_list("name", "digest"):
-            if name in undeclared and digest in added:
-                text = "Schedule %s replaces %s, but both fire for some minutes. Pause the old one."
-                logger.warning(text, added[digest], name)
 
     def _load_definitions(self) -> Iterator[None]:
         """Load the schedules declared in code, and hash their definitions if they have changed.
@@ -261,15 +246,7 @@ class ScheduleSynchronizer:
 
     def _get_definitions(self) -> dict[str, _ScheduleDefinition]:
         """Return the schedules declared in code, keyed by the name that their row should have."""
-        declared = registry.get_declared_schedules()
-        if routing.has_queue_router():
-            # Otherwise each database's workers would create a job for the same tick.
-            declared = {
-                name: (task, rule)
-                for name, (task, rule) in declared.items()
-                if routing.get_queue_database(rule.queue or task.queue)
-                == self._schedule_rows.db
-            }
+        declared = _get_declared_schedules(self._schedule_rows.db)
         known_by_workers = []
         if any(task.aliases for task, _ in declared.values()):
             live = Worker.objects.using(self._schedule_rows.db).live()
@@ -560,6 +537,27 @@ def _enumerate_batches(names: list[str]) -> Iterator[tuple[int, list[str]]]:
     return enumerate(split_into_batches(names, SCHEDULE_SYNC_BATCH_SIZE))
 
 
+def _get_declared_schedules(using: str) -> dict[str, tuple[TaskOptions, Recurrence]]:
+    """Return the schedules that this process's code declares for a database, by name."""
+    declared = registry.get_declared_schedules()
+    if not routing.has_queue_router():
+        return declared
+    # Otherwise each database's workers would create a job for the same tick.
+    return {
+        name: (task, rule)
+        for name, (task, rule) in declared.items()
+        if routing.get_queue_database(rule.queue or task.queue) == using
+    }
+
+
+def get_declared_names(using: str) -> set[str]:
+    """Return the names that the rows of this process's declared schedules may have."""
+    names = set()
+    for name, (task, _) in _get_declared_schedules(using).items():
+        names.update([name, *task.aliases] if name == task.name else [name])
+    return names
+
+
 def is_declared_in_code(row: Schedule) -> bool:
     """Return whether some worker's code still declares this schedule."""
     return (
@@ -567,7 +565,7 @@ def is_declared_in_code(row: Schedule) -> bool:
     )
 
 
-def _is_project_module(module: str | None) -> bool:
+def is_project_module(module: str | None) -> bool:
     """Return whether a module belongs to this project, not to another that shares the database."""
     return not module or registry.is_discoverable(module)
 

@@ -25,7 +25,10 @@ from django_leasequeue.schedules.declarations import (
     SCHEDULE_SYNC_INTERVAL_SECONDS,
     Declared,
     ScheduleSynchronizer,
+    get_declared_names,
+    is_project_module,
 )
+from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.tasks.recurrence import MISSED_RUN_THRESHOLD
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
@@ -61,7 +64,7 @@ _MAX_LOGGED_SCHEDULE_NAMES = 20
 # the error is only reported once the schedule is this much overdue.
 _UNKNOWN_TASK_GRACE_PERIOD = timedelta(minutes=1)
 # A timed worker confirms its schedules until its next start, but for no longer than a
-# deployment takes. A schedule that was removed from the code fires until then.
+# deployment takes. A schedule that was removed from the code stays enabled until then.
 _MAX_ADVANCE_CONFIRMATION = timedelta(minutes=30)
 
 
@@ -71,6 +74,8 @@ class _PolledSchedule(NamedTuple):
     pk: int
     name: str
     task: str
+    origin: str
+    module: str | None
     problem: str
     next_tick: datetime
     read_at: datetime
@@ -121,7 +126,8 @@ class Scheduler(BackgroundChore):
         self.run_in(random.uniform(0, self._max_start_delay_seconds) - worker_age)
         self._schedule_synchronizer = ScheduleSynchronizer(database)
         self._next_sync_at = sync_at
-        # When to retry each schedule that raised an error, as a clock.now() value by schedule id.
+        # When to retry each schedule that raised an error or was left to other workers, as a
+        # clock.now() value by schedule id.
         self._failed_schedule_retry_times: dict[int, float] = {}
         # Maps the id of each schedule locked by another worker to its current backoff delay.
         self._lock_backoff_by_schedule: dict[int, float] = {}
@@ -200,12 +206,13 @@ class Scheduler(BackgroundChore):
         limit = _BATCH_SIZE if in_batch else _UNBATCHED_READ_LIMIT
         schedules = self._read_schedules(limit)
         due = [schedule for schedule in schedules if schedule.seconds_until_due <= 0]
+        own = self._set_aside_undeclared(due)
         # A receiver may hang or change its session, so it gets no shared connection.
         with use_own_connection() if has_tick_receivers() else nullcontext():
             busy = (
-                self._create_jobs_in_batch(due)
-                if in_batch and len(due) > 1
-                else self._create_jobs_individually(due)
+                self._create_jobs_in_batch(own)
+                if in_batch and len(own) > 1
+                else self._create_jobs_individually(own)
             )
         was_busy, self._lock_backoff_by_schedule = self._lock_backoff_by_schedule, {}
         if len(due) >= limit:
@@ -239,6 +246,27 @@ class Scheduler(BackgroundChore):
         if not pauses:
             return None
         return max(_MIN_POLL_SECONDS, min(*pauses, _POLL_SECONDS))
+
+    def _set_aside_undeclared(
+        self, due: list[_PolledSchedule]
+    ) -> list[_PolledSchedule]:
+        """Return the schedules that this worker may fire, and skip the others for a while.
+
+        A schedule from the project's code is left to the workers whose code declares it,
+        so it stops with the last of them.
+        """
+        from_code = [
+            schedule
+            for schedule in due
+            if schedule.origin == CODE and is_project_module(schedule.module)
+        ]
+        declared = get_declared_names(self._database) if from_code else set()
+        others = {
+            schedule.pk for schedule in from_code if schedule.name not in declared
+        }
+        retry_at = clock.now() + _BROKEN_RETRY_SECONDS
+        self._failed_schedule_retry_times |= dict.fromkeys(others, retry_at)
+        return [schedule for schedule in due if schedule.pk not in others]
 
     def _read_schedules(self, limit: int) -> list[_PolledSchedule]:
         """Return the `limit` active schedules that are due first.

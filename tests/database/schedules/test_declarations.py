@@ -89,17 +89,6 @@ def test_starts_now_does_not_restart_the_schedule_at_each_import(set_declared, i
     assert changes == ({} if is_now else {"changed": ["s"]})
 
 
-def test_changed_name_is_logged_while_the_old_schedule_fires(set_declared, caplog):
-    set_declared(old=RULE, paused=RULE, kept=RULE, other=every(days=1, args=[1, 2]))
-    declare_changes()
-    Schedule.objects.filter(name="paused").pause()
-    set_declared(new=RULE, kept=RULE)
-    declare_changes()
-    declare_changes()
-    [message] = caplog.messages
-    assert message.startswith("Schedule new replaces old,")
-
-
 def test_changed_definition_keeps_runtime_state(set_declared):
     set_declared(s=RULE)
     declare_changes()

@@ -190,7 +190,7 @@ def test_tick_is_skipped_while_previous_job_is_unfinished():
     Schedule.objects.update(
         last_tick=nth_tick(schedule, 1), next_tick=nth_tick(schedule, 2)
     )
-    Job.objects.update(tick=nth_tick(schedule, 1))
+    Job.objects.update(tick=nth_tick(schedule, 1), started_at=DatabaseNow())
     fired = fire_schedule(schedule)
     assert fired.jobs == [] and f"Job {first.pk} holds" in fired.skipped_why
     after = refetch(schedule)

@@ -70,6 +70,68 @@ def test_scheduler_without_schedules_holds_no_connection(default_scheduler):
     assert len([sql for sql in sent if "leasequeue_schedule" in sql]) == 1
 
 
+def create_declared_schedule(name, module="tests.tasks"):
+    """Create a due schedule, which a worker with other code has just confirmed."""
+    columns = {"origin": "code", "module": module, "seen_at": DatabaseNow()}
+    return create_schedule(name=name, ago=INTERVAL + HALF_INTERVAL, **columns)
+
+
+def declare_in_code(monkeypatch, name):
+    rule = every(hours=1, args=[1, 2], name=name)
+    declared = {name: (add.options, rule)}
+    monkeypatch.setattr(registry, "get_declared_schedules", lambda: declared)
+
+
+@pytest.mark.parametrize("is_timed", [False, True])
+def test_schedule_from_code_fires_only_in_workers_that_declare_it(
+    monkeypatch, is_timed
+):
+    def run_worker(name):
+        declare_in_code(monkeypatch, name)
+        worker = (
+            scheduler.TimedScheduler("default", 60, lambda: None)
+            if is_timed
+            else Scheduler("default")
+        )
+        worker.run_once()
+        assert worker.run_once() > 1
+        return set(Job.objects.values_list("schedule", flat=True))
+
+    create_declared_schedule("old")
+    create_declared_schedule("new")
+    create_declared_schedule("foreign", module="other_project.tasks")
+    create_schedule(name="admin", ago=INTERVAL + HALF_INTERVAL)
+    try:
+        assert run_worker("new") == {"new", "foreign", "admin"}
+        assert run_worker("old") == {"old", "new", "foreign", "admin"}
+    finally:
+        statement_timeout.remove_statement_timeout("default")
+
+
+def test_undeclared_schedules_do_not_delay_others(default_scheduler):
+    for number in range(200):
+        create_declared_schedule(f"old-{number}")
+    create_schedule(
+        name="admin", ago=INTERVAL + HALF_INTERVAL, next_tick=DatabaseNow(-60)
+    )
+    eventually(lambda: default_scheduler.run_once() > 1)
+    assert [job.schedule for job in Job.objects.all()] == ["admin"]
+
+
+def test_schedule_fires_under_the_former_name_of_its_task(monkeypatch):
+    rule = every(hours=1)
+    with temporary_task(
+        lambda: None, name="new", aliases=["old"], schedule=rule
+    ) as task:
+        declared = {"new": (task.options, rule)}
+        monkeypatch.setattr(registry, "get_declared_schedules", lambda: declared)
+        create_declared_schedule("old")
+        Schedule.objects.update(task="old", args=[])
+        Scheduler("default", sync_at=float("inf")).run_once()
+    statement_timeout.remove_statement_timeout("default")
+    assert Job.objects.get().schedule == "old"
+
+
 def test_idle_poll_is_one_query(default_scheduler):
     create_schedule(every(hours=1, args=[1, 2]))
     default_scheduler.run_once(), default_scheduler.run_once()
