@@ -35,6 +35,7 @@ from django_leasequeue.schedules.warnings import (
     get_schedule_warnings,
     get_short_month_warnings,
     iter_option_warnings,
+    reject_mistakes,
 )
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike
@@ -98,8 +99,8 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         task, argument or option raises the same errors as a dispatch. In both cases
         nothing is stored.
 
-        A cron expression that is probably a mistake, such as ``*/90 * * * *``, is
-        stored, and a warning is logged.
+        A definition that is probably a mistake, such as ``*/90 * * * *``, raises
+        ValueError.
         """
         schedule = self._put_without_warnings(name, task, when, args, kwargs, **options)
         for warning in schedule.warnings():
@@ -137,7 +138,9 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         when, resolved = replace(when, **options), registry.resolve(task)
         when = with_received_arguments(resolved, when, resolved.annotations)
         columns = when.columns(registry.get_task_name(task))
-        firing.validate_schedule(Schedule(name=name, **columns), rows.db)
+        schedule = Schedule(name=name, **columns)
+        firing.validate_schedule(schedule, rows.db)
+        reject_mistakes(schedule)
         if name in _get_schedules_declared_in_code():
             raise _declared_in_code_error(name)
         with db.add_migration_hint(rows):

@@ -406,7 +406,7 @@ class Scheduler(BackgroundChore):
         for name in changes.clashing:
             if name not in self._warned_schedule_names:
                 self._warned_schedule_names.add(name)
-                logger.warning(
+                logger.error(
                     "The code declares a schedule %s, but a schedule of that name was created in "
                     "the admin or by put() and takes precedence.",
                     name,

@@ -1,6 +1,6 @@
 """Detect schedule definitions that are valid but probably don't do what their author intended.
 
-These are warnings rather than errors, because existing schedules must keep running.
+Such a definition can't be saved. One that is already stored keeps running, with a warning.
 """
 
 import re
@@ -38,6 +38,22 @@ _MONTH_AND_WEEKDAY_NUMBERS = {
 } | {name: number for number, name in enumerate(_WEEKDAYS.split())}
 # The days of the month on which a weekday's first, second, third and fourth occurrences fall.
 _WEEK_OF_MONTH_DAY_RANGES = ("1-7", "8-14", "15-21", "22-28")
+
+
+def reject_mistakes(schedule: "Schedule", stored: "Schedule | None" = None) -> None:
+    """Raise ValueError for a likely mistake, unless the `stored` definition has it too."""
+    known = set(_iter_mistakes(stored)) if stored else set()
+    if new := [text for text in _iter_mistakes(schedule) if text not in known]:
+        raise ValueError(" ".join(new))
+
+
+def _iter_mistakes(schedule: "Schedule") -> Iterator[str]:
+    advice = _(
+        "If you mean these times, list them: 0-59 for *, 0,45 for */45, or 1,2-7 for 1-7."
+    )
+    for text in get_schedule_warnings(schedule.kind, schedule.expression):
+        yield f"{text} {advice}"
+    yield from iter_option_warnings(schedule)
 
 
 def get_schedule_warnings(kind: str, expression: str, options: Any = None) -> list[str]:
@@ -94,6 +110,9 @@ def iter_option_warnings(schedule: "Schedule") -> Iterator[str]:
 def _has_constant_dedup_id(schedule: "Schedule") -> bool:
     if isinstance(schedule.options, dict) and schedule.options.get("dedup"):
         return True
+    match schedule.options:
+        case {"meta": {"beat": _}}:
+            return False  # The Celery bridge has chosen the options.
     task = registry.find(schedule.task)
     # The Celery bridge, whose tasks have a `module`, allows overlap for all its schedules.
     return bool(task and not task.module and task.dedup and not callable(task.dedup))

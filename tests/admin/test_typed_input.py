@@ -5,8 +5,13 @@ from html import unescape
 import pytest
 
 from django_leasequeue.models import Schedule
-from tests.admin.pages import JOBS, listed_ids
-from tests.admin.schedules.test_schedule_admin import add_schedule, form_errors
+from tests.admin.pages import JOBS, listed_ids, page
+from tests.admin.schedules.test_schedule_admin import (
+    add_schedule,
+    form_errors,
+    schedule_form_data,
+    schedule_url,
+)
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
 
@@ -65,8 +70,15 @@ def test_slash_date_is_accepted_in_matching_locale(admin_client, settings):
     assert Schedule.objects.get().starts_at.month == 2
 
 
-def test_oversized_cron_step_is_saved_with_warning(admin_client):
+def test_oversized_cron_step_is_refused_unless_it_is_stored(admin_client):
     html = unescape(add_schedule(admin_client, expression="*/90 * * * *"))
-    assert Schedule.objects.get().expression == "*/90 * * * *"
+    assert "The step in */90 is too large" in html and not Schedule.objects.exists()
+    add_schedule(admin_client)
+    Schedule.objects.update(expression="*/90 * * * *")
+    data = schedule_form_data(expression="*/90 * * * *", enabled="")
+    url = schedule_url(Schedule.objects.get())
+    admin_client.post(url, data)
+    assert not Schedule.objects.get().enabled
+    html = unescape(page(admin_client, url))
     # The warning appears both as a message and above the upcoming ticks.
     assert html.count("The step in */90 is too large") == 2

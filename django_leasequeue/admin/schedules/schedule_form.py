@@ -23,6 +23,7 @@ from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.declarations import get_definition_digest
 from django_leasequeue.schedules.times import CRON, expand_cron_shortcut
+from django_leasequeue.schedules.warnings import reject_mistakes
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.manual import get_manual_tasks
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
@@ -230,6 +231,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             self.add_error("task", text % {"name": task.name})
         else:
             firing.validate_schedule(schedule)
+            reject_mistakes(schedule, self.instance if self.instance.pk else None)
 
     def validate_unique(self) -> None:
         """Check that the name is unique on the primary database, since a replica may lag."""

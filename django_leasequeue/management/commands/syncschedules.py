@@ -5,6 +5,8 @@ Workers also do this at startup.
 
 from typing import Any
 
+from django.core.management import CommandError
+
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
@@ -45,12 +47,13 @@ class Command(StrictOptionsCommand):
         TerminalWriter(self.stdout).write_text(
             "\n".join(summary_lines) or "No changes detected.", lines=True
         )
-        for name in sorted(result.clashing):
-            self.stderr.write(
-                f"The schedule {name} was created in the admin or by put(), so its declaration "
-                "in the code is ignored."
-            )
         for name in sorted(result.busy):
             self.stderr.write(
                 f"Another process is changing the schedule {name}. Run this command again."
+            )
+        if result.clashing:
+            raise CommandError(
+                "These schedules were created in the admin or by put(), so their declarations "
+                f"in the code are ignored: {', '.join(sorted(result.clashing))}. Remove them "
+                "with `jobs schedules remove`, or declare other names."
             )

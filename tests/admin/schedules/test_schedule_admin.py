@@ -303,26 +303,30 @@ def test_save_keeps_concurrent_changes_to_other_fields(admin_client, origin):
         change_url, schedule_form_data(shown=shown, args="[3, 4]", enabled="")
     )
     Schedule.objects.all().pause()
-    admin_client.post(change_url, schedule_form_data(shown=shown, cap="5"))
+    admin_client.post(change_url, schedule_form_data(shown=shown, limit="5"))
     stored = Schedule.objects.get()
-    assert (stored.args, stored.enabled, stored.cap) == ([3, 4], False, 5)
+    assert (stored.args, stored.enabled, stored.limit) == ([3, 4], False, 5)
     assert stored.paused_at and stored.next_tick is None
-    assert LogEntry.objects.latest("pk").get_change_message() == "Changed Cap."
+    assert LogEntry.objects.latest("pk").get_change_message() == "Changed Limit."
 
 
 def test_conflicting_edits_of_same_field_are_reported(admin_client):
     add_schedule(admin_client)
     change_url = schedule_url(Schedule.objects.get())
     shown = get_form_snapshot(page(admin_client, change_url))
-    admin_client.post(change_url, schedule_form_data(shown=shown, cap="7", limit="9"))
-    html = admin_client.post(
-        change_url, schedule_form_data(shown=shown, cap="5")
-    ).content.decode()
-    assert "changed to 7 after" in form_errors(html) and Schedule.objects.get().cap == 7
     admin_client.post(
-        change_url, schedule_form_data(shown=get_form_snapshot(html), cap="5")
+        change_url, schedule_form_data(shown=shown, limit="7", enabled="")
     )
-    assert Schedule.objects.values_list("cap", "limit").get() == (5, 9)
+    html = admin_client.post(
+        change_url, schedule_form_data(shown=shown, limit="5")
+    ).content.decode()
+    assert (
+        "changed to 7 after" in form_errors(html) and Schedule.objects.get().limit == 7
+    )
+    admin_client.post(
+        change_url, schedule_form_data(shown=get_form_snapshot(html), limit="5")
+    )
+    assert Schedule.objects.values_list("limit", "enabled").get() == (5, False)
 
 
 def test_disable_and_enable_schedule(admin_client):

@@ -210,6 +210,8 @@ def test_admin_schedule_with_the_same_name_is_kept(set_declared):
     create_schedule(RULE, name="s")
     set_declared(s=cron("0 0 * * *", args=[1, 2]))
     assert declare_changes() == {"clashing": ["s"]}
+    with pytest.raises(CommandError, match="are ignored: s"):
+        call_command("syncschedules", stdout=io.StringIO())
     assert get_schedule().expression == "600"
     expire_declarations()
     set_declared()

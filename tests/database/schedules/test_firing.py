@@ -105,12 +105,13 @@ def test_missed_all_runs_ticks_up_to_the_cap(caplog):
     assert f"{nth_tick(schedule, 1)} to before {nth_tick(schedule, 176)}" in message
 
 
-def test_put_warns_that_missed_all_needs_overlap(caplog):
+def test_put_refuses_missed_all_without_overlap(caplog):
     rule = every(hours=1, missed="all", **ADD_ARGS)
     Schedule.objects.put("s", "tests.tasks.add", rule, overlap="allow")
     assert not caplog.messages
-    Schedule.objects.put("s", "tests.tasks.add", rule)
-    assert 'Set overlap="allow"' in caplog.text
+    with pytest.raises(ValueError, match='Set overlap="allow"'):
+        Schedule.objects.put("s", "tests.tasks.add", rule)
+    assert Schedule.objects.get().overlap == "allow"
 
 
 def test_many_missed_ticks_are_split_across_transactions(monkeypatch):
@@ -173,7 +174,7 @@ def test_resume_recovers_an_interval_that_was_stored_while_the_clock_was_ahead()
 
 
 def test_new_interval_does_not_catch_up_on_ticks_before_its_creation():
-    schedule = put_schedule(missed="all")
+    schedule = put_schedule(missed="all", overlap="allow")
     Schedule.objects.update(next_tick=DatabaseNow())
     assert fire_schedule(schedule).jobs == []
     first_tick = schedule.created_at.replace(microsecond=0) + INTERVAL

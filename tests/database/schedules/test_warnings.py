@@ -1,4 +1,4 @@
-"""Tests that a probably mistaken schedule still runs, but warns when it is stored or listed."""
+"""Tests that a probably mistaken schedule is refused, but still runs if it is stored."""
 
 import json
 import time
@@ -7,7 +7,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_leasequeue import cron
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Schedule
 from tests.support.scheduling import (
     HALF_INTERVAL,
     INTERVAL,
@@ -19,25 +19,36 @@ from tests.support.scheduling import (
 pytestmark = pytest.mark.django_db
 
 
-def test_put_logs_a_warning(caplog):
-    assert put_schedule(when=cron("*/90 * * * *")).state == "active"
-    [message] = caplog.messages
-    assert message.startswith("Schedule 's': ") and "every()" in message
+@pytest.mark.parametrize(
+    "when, advice",
+    [
+        (cron("*/90 * * * *"), r"use every\(\)"),
+        (cron("* 3 * * *"), "0-59 for"),
+        (cron("0 3 * * *", cap=5), "set limit"),
+        (cron("0 3 * * *", overlap="allow", dedup="a"), "Remove one of the two"),
+    ],
+)
+def test_put_refuses_a_mistake(when, advice):
+    with pytest.raises(ValueError, match=advice):
+        put_schedule(when=when)
+    assert not Schedule.objects.exists()
 
 
-def test_the_command_warns_once_on_stderr(capsys, caplog):
-    put_arguments = [
-        "put",
-        "s",
-        "--task=tests.tasks.add",
-        "--args=[1,2]",
-        "--cron=*/90 * * * *",
-    ]
-    for arguments in (put_arguments, ["list"]):
-        call_command("jobs", "schedules", *arguments, "--json")
-        out, err = capsys.readouterr()
-        assert json.loads(out) and err.count("every()") == 1
-    assert caplog.messages == []
+@pytest.mark.parametrize("line", ["0-59 3 * * *", "0,45 * * * *", "0 3 1,2-7 * MON"])
+def test_put_accepts_listed_times(line):
+    assert put_schedule(when=cron(line)).warnings() == []
+
+
+def test_the_command_refuses_a_mistake_and_lists_a_stored_one(capsys):
+    with pytest.raises(CommandError, match="every"):
+        call_command(
+            *("jobs", "schedules", "put", "s", "--task=tests.tasks.add"),
+            *("--args=[1,2]", "--cron=*/90 * * * *"),
+        )
+    create_schedule(cron("*/90 * * * *", args=[1, 2]))
+    call_command("jobs", "schedules", "list", "--json")
+    out, err = capsys.readouterr()
+    assert json.loads(out) and err.count("every()") == 1
 
 
 def test_the_command_reports_start_and_end(capsys):
