@@ -1,15 +1,19 @@
 """With overlap="skip", a job that has never started takes its schedule's latest tick."""
 
 import pytest
+from django.db import connection
 from django.db.models import QuerySet
 
 from django_leasequeue import Dedup, every, signals
+from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.schedules import firing
 from django_leasequeue.testing import moving_clock
+from tests.support.helpers import in_thread, paused
 from tests.support.job_rows import claim, row
 from tests.support.scheduling import (
+    HALF_INTERVAL,
     INTERVAL,
     create_schedule,
     fire_schedule,
@@ -121,3 +125,23 @@ def test_jobs_of_a_batch_take_their_ticks():
             clock.move(INTERVAL)
             firing.create_due_jobs_in_batch(QuerySet(Schedule), QuerySet(Job), ids)
     assert job_ticks() == [nth_tick(schedule, 2) for schedule in schedules]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_job_that_is_claimed_during_the_tick_keeps_its_own():
+    if not connection.features.has_select_for_update:
+        pytest.skip("SQLite has no row locks")
+    schedule = create_schedule(ago=2 * INTERVAL + HALF_INTERVAL)
+    fire_schedule(schedule)
+    first = nth_tick(schedule, 1)
+    Job.objects.update(tick=first)
+    Schedule.objects.update(last_tick=first, next_tick=nth_tick(schedule, 2))
+    with (
+        paused(duplicates, "lock_existing_jobs") as pause,
+        in_thread(lambda: fire_schedule(schedule)) as background,
+    ):
+        pause.wait()
+        [claimed] = claim()
+        pause.resume()
+        assert "holds the dedup id" in background.result().skipped_why
+    assert job_ticks() == [claimed.tick] == [first]
