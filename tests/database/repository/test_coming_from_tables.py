@@ -433,7 +433,7 @@ def test_dramatiq_exceptions():
 def test_dramatiq_time_limits():
     options = get_port_options("time_limit=600000", "max_age=60000")
     options |= {"max_attempts": 2, "backoff": Fixed(120)}
-    assert get_port_waits(raising(KeyError), options) == [120]
+    assert get_port_waits(raising(KeyError), options) == []
     with temporary_task(lambda: None, name="late", **options) as task, moving_clock():
         assert task.options.get_timeout("default") == 600
         job, _ = task.dispatch()

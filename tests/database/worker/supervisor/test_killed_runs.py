@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import pytest
 
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater
@@ -75,6 +76,14 @@ def test_error_has_the_stack_and_log_that_the_child_reported(retry_delay):
     [error] = Job.objects.get().errors
     assert f'File "{__file__}", line 1, in fetch\n    """Tests' in error["traceback"]
     assert error["log"] == ["record"]
+
+
+@pytest.mark.parametrize("delay, status", [(5.0, "pending"), (7200.0, "failed")])
+def test_killed_run_is_retried_only_before_the_expiry(delay, status):
+    job = JobFactory(leased=True, expires_at=DatabaseNow(3600))
+    run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, delay)
+    TimedOutRun(run, 6.0).store_timeout_outcome("default")
+    assert Job.objects.get().status == status
 
 
 def test_logged_failure_has_task_frame_in_traceback(caplog):
