@@ -1,4 +1,3 @@
-import warnings
 from math import inf
 
 import pytest
@@ -11,8 +10,6 @@ from tests.model import driver
 @pytest.fixture(autouse=True)
 def modelled_project(settings, monkeypatch):
     settings.LEASEQUEUE = driver.SETTINGS
-    # Random calls include mistakes that only cause a warning.
-    warnings.filterwarnings("ignore", ".*duplicate dispatch .* ignores")
     # On a busy machine, a loop would otherwise store its position in the middle of a batch.
     monkeypatch.setattr(loops, "SAVE_INTERVAL_SECONDS", inf)
     # Import the project's tasks before the registry is patched, so that they stay

@@ -274,6 +274,10 @@ class RandomCalls:
             if holder.dedup_ttl and self._maybe():
                 dedup |= {"ttl": holder.dedup_ttl, "extend": True}
             spec |= {"task": holder.task, "queue": holder.queue, "dedup": dedup}
+            run = holder.name, holder.claims
+            is_alone = self._operation == "dispatch"
+            if is_alone and run in self._model.runs and self._maybe(1, 4):
+                spec["by"] = run
         return spec | self._random_limits() | self._random_dependencies(earlier)
 
     def _random_dedup(self):

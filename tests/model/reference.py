@@ -19,7 +19,7 @@ docs/reference/glossary.md defines terms such as run, round, holder and follower
 """
 
 from collections import Counter
-from copy import deepcopy
+from copy import copy, deepcopy
 from dataclasses import dataclass, field
 from fractions import Fraction
 from math import inf
@@ -287,20 +287,23 @@ class Model:
 
     # --- Dispatching (tasks.md, options.md, dedup.md)
 
-    def dispatch(self, **spec):
+    def dispatch(self, by=None, **spec):
         """Dispatch a job and return (job name, outcome).
 
         For a duplicate, the name is that of the existing job that holds the dedup id.
+        `by` is the run whose task makes the call, if any.
         """
-        return self.dispatch_many([spec])[0]
+        return self.dispatch_many([spec], by)[0]
 
-    def dispatch_many(self, specs):
+    def dispatch_many(self, specs, by=None):
         """Dispatch the specs in order. If one of them raises, none takes effect.
 
         A spec's `after` may refer to an earlier spec in the same call.
         """
         self._validate_batch(specs)
         saved_jobs, results = deepcopy(self.jobs), {}
+        batch = [self._new_job(**spec) for spec in specs]
+        duplicates = []  # Contains (holder, duplicate) pairs.
         try:
             for spec in specs:
                 predecessor_names = spec.get("after", [])
@@ -308,11 +311,33 @@ class Model:
                     results[name][0] if name in results else name
                     for name in predecessor_names
                 ]
-                results[spec["name"]] = self._dispatch(**{**spec, "after": after})
+                spec = {**spec, "after": after}
+                name, outcome = results[spec["name"]] = self._dispatch(by, **spec)
+                if outcome != "added":
+                    duplicates.append((copy(self.jobs[name]), self._new_job(**spec)))
+            awaited = _get_awaited([*saved_jobs.values(), *batch])
+            for holder, duplicate in duplicates:
+                self._check_workflow(holder, duplicate, awaited)
         except ExpectedError:
             self.jobs = saved_jobs
             raise
         return list(results.values())
+
+    def _check_workflow(self, holder, duplicate, awaited):
+        """Refuse a duplicate whose place in a workflow its unfinished holder doesn't take."""
+        if holder.status not in UNFINISHED_STATUSES:
+            return
+        jobs = self.jobs.values()
+        busy_groups = {job.group for job in jobs if job.status in UNFINISHED_STATUSES}
+        not_awaited = {duplicate.after_group} - {None, holder.after_group}
+        if not holder.awaits_jobs:
+            not_awaited.update(duplicate.after)
+        if (
+            duplicate.group in awaited - {holder.group}
+            or not {*duplicate.after} <= {*holder.after}
+            or not_awaited & busy_groups
+        ):
+            raise ExpectedError("DedupConflict")
 
     def chain(self, stages):
         """Dispatch stages (lists of specs), each of which waits for the previous stage."""
@@ -398,14 +423,12 @@ class Model:
             job.dedup_hold = dedup.get("until", "" if job.dedup_ttl else "finished")
         return job
 
-    def _dispatch(self, **spec):
+    def _dispatch(self, by, **spec):
         job = self._new_job(**spec)
         if job.expires_at is not None and job.expires_at <= job.run_at:
             raise ExpectedError("ValueError")
         if holder := self._get_dedup_holder(job.queue, job.dedup_id):
-            rules = spec.get("dedup", {})
-            if rules.get("debounce"):
-                rules = rules | {"replace": True, "postpone": True, "rerun": True}
+            rules = self._get_duplicate_rules(holder, job, spec, by)
             outcome = self._apply_duplicate(holder, job, **rules)
             if rules.get("replace") and outcome in ("replaced", "rerun"):
                 priority = holder.priority
@@ -444,6 +467,27 @@ class Model:
                 job.dedup_id, job.released_dedup_id = None, dedup_id
         return None
 
+    def _get_duplicate_rules(self, holder, new, spec, by):
+        """Return a duplicate's dedup options, with those that the holder's run makes necessary."""
+        rules = spec.get("dedup", {})
+        asks_for_rerun = rules.get("rerun") or rules.get("debounce")
+        keeps_id = holder.dedup_hold == "removed" or self._is_in_dedup_window(holder)
+        if holder.status == "running" and by == (holder.name, holder.claims):
+            usual_delay = TASK_DELAY if new.task == "delayed" else 0
+            is_later = "run_at" in spec or spec.get("delay", 0) > usual_delay
+            if not asks_for_rerun and (is_later or new.arg != holder.arg):
+                raise ExpectedError("DedupConflict")
+        elif holder.status == "running" and not keeps_id:
+            is_stopping = holder.cancel_requested and not holder.rerun
+            is_outdated = rules.get("replace") and (
+                holder.rerun or new.arg != holder.arg
+            )
+            if is_stopping or (is_outdated and not asks_for_rerun):
+                rules = rules | {"debounce": True}
+        if rules.get("debounce"):
+            rules = rules | {"replace": True, "postpone": True, "rerun": True}
+        return rules
+
     def _apply_duplicate(
         self, holder, new, extend=False, replace=False, postpone=False, rerun=False,
         debounce=False, max_delay=None, **_,
@@ -481,6 +525,9 @@ class Model:
             holder.next_run_at = due_at if debounce else None
             if replace:
                 holder.next_arg = new.arg
+                new_keys = {x.key for x in new.limits} - {x.key for x in holder.limits}
+                if new_keys and new.arg != holder.arg:
+                    raise ExpectedError("DedupConflict")
         elif holder.status == "running" and holder.is_first_run:
             # A job that was claimed less than 10 seconds before its expiry may be
             # released without starting, and then expire. Keep the later expiry so that
@@ -1901,6 +1948,13 @@ def _must_wait_for_turn(job, other):
 def _has_signal(job, wait):
     kind, name = wait
     return kind == "signal" and name in job.signals
+
+
+def _get_awaited(jobs):
+    """Return the job names and group labels that these jobs are still waiting for."""
+    pending = [job for job in jobs if job.status == "pending"]
+    awaited = {item for job in pending if job.awaits_jobs for item in job.after}
+    return awaited | {job.after_group for job in pending if job.after_group}
 
 
 def _follows(follower, job):

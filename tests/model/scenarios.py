@@ -99,6 +99,24 @@ def _dedup():
             )
 
 
+def _restarts():
+    """A duplicate that asks for no rerun meets a running job that won't do its work."""
+    running = [dispatch(1, dedup={"id": "a"}), claim(1)]
+    cancel, plain = call("cancel", jobs=[1]), _duplicate(8, "skip")
+    cases = {
+        "running": (running, plain),
+        "stopping": ([*running, cancel], plain),
+        "cancel_first": (running, atomic(cancel, plain)),
+        "replaced": (running, _duplicate(8, "replace")),
+        "echo": (running, dispatch(8, dedup={"id": "a"}, by=(1, 1))),
+    }
+    competing_calls = COMPETING_CALLS["running"] | {
+        rule: _duplicate(9, rule) for rule in ("skip", "replace")
+    }
+    for (case, (setup, first)), name in product(cases.items(), competing_calls):
+        yield f"{case}-{name}", Scenario(setup, first, competing_calls[name])
+
+
 def _debounce():
     """The holder's backoff ends between the due times of the two duplicates."""
     holder = dispatch(1, dedup={"id": "a"}, max_attempts=3)
@@ -649,6 +667,7 @@ def _all_scenarios():
         _retry,
         _termination,
         _recovery,
+        _restarts,
         _debounce,
         _expiry,
         _limits,

@@ -48,6 +48,10 @@ RETRY_WEIGHTS = {
     "dispatch": 8, "chain": 2, "claim": 14, "settle": 20, "record_step": 4, "cancel": 4,
     "retry": 12, "job_retry": 3, "resume_jobs": 1, "remove": 1, "sleep": 1,
 }  # fmt: skip
+DUPLICATE_WEIGHTS = {
+    "dispatch": 20, "dispatch_many": 6, "claim": 14, "cancel": 6, "settle": 5, "release": 1,
+    "atomic": 2, "retry": 1,
+}  # fmt: skip
 LIVE_LIMIT_WEIGHTS = {
     "dispatch": 8, "dispatch_many": 8, "claim": 24, "claim_job": 3, "settle": 10, "release": 2,
     "pause_key": 6, "resume_key": 8, "override": 7, "reset": 4, "set_cost": 10, "change": 5,
@@ -122,6 +126,25 @@ def test_constant_duplicates_of_a_debounced_job(seed):
                 call("dispatch", name=name, task="delayed", dedup=dedup, **options)
             )
             comparison.step(calls.draw_call(rng, comparison.model, weights))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    "features",
+    [["delay", "concurrency"], ["after", "groups"]],
+    ids=["running_jobs", "workflows"],
+)
+def test_duplicates_that_ask_for_no_rerun(features, seed):
+    rng = random.Random(seed)
+    calls = SeededCalls(features)
+    with shrinking_comparison() as comparison:
+        for _ in range(40):
+            call_ = calls.draw_call(rng, comparison.model, DUPLICATE_WEIGHTS)
+            for spec in call_.arguments.get("specs", [call_.arguments]):
+                if "name" in spec and rng.random() < 0.8:
+                    dedup_id = spec.get("dedup", {}).get("id", rng.choice("ab"))
+                    spec["dedup"] = {"id": dedup_id, "replace": rng.random() < 0.4}
+            comparison.step(call_)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -29,6 +29,8 @@ DEFAULT_SCENARIOS = [
     "dedup-running-rerun-cancel-atomic",
     "dedup-running-extend-retry_later-atomic",
     "dedup-finished-skip-retry",
+    "restarts-stopping-failure",
+    "restarts-replaced-success",
     "debounce-backoff-debounce",
     "debounce-running-retry_later",
     "keys-same-other",

@@ -79,7 +79,9 @@ def cancel(selection: JobSelection, terminate: bool = False) -> CancelResult:
         apply_in_batches(result, partial(_cancel_batch, selection), rows, ids)
         for batch in sorted_id_batches(result.requested.intersection(ids)):
             try:
-                deferred_writes.defer_until_commit(rows, request, batch)
+                deferred_writes.defer_until_commit(
+                    rows, request, batch, is_cancel_request=True
+                )
             except Error as error:
                 if not db.is_lock_timeout(error, connections[rows.db]):
                     raise

@@ -3,7 +3,7 @@
 A dispatch first looks for an existing job with its dedup id, called the holder:
 
 - If there is a holder, the dispatch locks it, checks that it still reserves the id, and
-  applies the rules in duplicates.py.
+  applies the rules in duplicates.py and conflicts.py.
 - If there is none, the dispatch inserts a job. If two dispatches do so concurrently, a
   unique constraint rejects one. That one retries and finds the other's job.
 
@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from contextlib import ExitStack
 from datetime import datetime
+from functools import cache, partial
 from itertools import compress
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -32,7 +33,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock, db, dedup
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DispatchConflict
-from django_leasequeue.jobs.dispatch import duplicates
+from django_leasequeue.jobs.dispatch import conflicts, duplicates
 from django_leasequeue.jobs.dispatch.duplicates import JobsByDedupKey
 from django_leasequeue.jobs.dispatch.insert import (
     insert,
@@ -82,6 +83,7 @@ class DedupDispatchAttempt:
             self.in_caller_transaction and not self.connection.in_atomic_block
         )
         self.predecessor_dedup_keys = _get_predecessor_dedup_keys(batch)
+        self.is_group_awaited = cache(partial(conflicts.is_group_awaited, rows, batch))
         self.exit_stack = ExitStack()
         self.is_transaction_open = False
 
@@ -101,11 +103,14 @@ class DedupDispatchAttempt:
                 results = self._dispatch_batch(self.batch, found_holders)
             else:
                 results = self._dispatch_one_by_one()
-            if results is not None and any(job.dependencies for job in self.batch):
+            if results is None:
+                return None
+            if any(job.dependencies for job in self.batch):
                 jobs = [job for job, _ in results]
                 is_new = [outcome is DispatchOutcome.ADDED for _, outcome in results]
                 new = compress(range(len(jobs)), is_new)
                 dependencies.store_dependencies(self.rows, self.batch, jobs, new)
+            conflicts.check_predecessors(self.rows, self.batch, results)
             return results
 
     def _open_transaction(self) -> None:
@@ -228,8 +233,7 @@ class DedupDispatchAttempt:
             holder = holders[key]
             action = duplicates.get_duplicate_action(prepared, holder)
             results.append((holder, action.outcome))
-            if action.outcome in (DispatchOutcome.SKIPPED, DispatchOutcome.EXTENDED):
-                duplicates.warn_about_skipped_duplicate(prepared, holder)
+            conflicts.check_duplicate(prepared, holder, action, self.is_group_awaited)
             if not action.columns:
                 (skipped_unlocked if key in unlocked else skipped_locked)[holder] += 1
             elif key in unlocked:

@@ -71,8 +71,10 @@ class _DeferredWrite(_OrderedCommitCallback):
         write: JobWriteFunction,
         ids: set[int],
         find_more_ids: Callable[[], Iterable[int]],
+        is_cancel_request: bool,
     ) -> None:
         super().__init__(using)
+        self.is_cancel_request = is_cancel_request
         self.write, self.job_ids, self.find_more_ids = write, ids, find_more_ids
         # Copy the context variables, so that the job's events record the origin (user
         # or request) of the original call rather than that of the commit.
@@ -128,6 +130,8 @@ def defer_until_commit(
     write: JobWriteFunction,
     ids: Iterable[int],
     find_more_ids: Callable[[], Iterable[int]] = set,
+    *,
+    is_cancel_request: bool = False,
 ) -> None:
     """Call `write(ids)` after the current atomic block commits, or now if there will be no commit.
 
@@ -135,7 +139,9 @@ def defer_until_commit(
     `find_more_ids` is called after the commit to add the ids of such jobs. An error
     after the commit is logged rather than raised.
     """
-    deferred = _DeferredWrite(rows.db, write, set(ids), find_more_ids)
+    deferred = _DeferredWrite(
+        rows.db, write, set(ids), find_more_ids, is_cancel_request
+    )
     if will_commit_on_exit(connections[rows.db]):
         db.insert_on_commit_callback(
             deferred,
@@ -174,6 +180,14 @@ def ids_with_deferred_writes(rows: QuerySet[Job], ids: Iterable[int]) -> set[int
         )
         for pk in job_ids
     }
+
+
+def has_deferred_cancel_request(job: Job) -> bool:
+    """Return whether the current transaction will ask the job to stop when it commits."""
+    assert job._state.db is not None
+    callbacks = _get_ordered_commit_callbacks(job._state.db)
+    writes = _get_unapplied_writes(callbacks, {job.pk})
+    return any(write.is_cancel_request for write, _ in writes)
 
 
 def _get_unapplied_writes(

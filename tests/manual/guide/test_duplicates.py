@@ -25,7 +25,7 @@ def test_unfinished_job_holds_its_id_for_longer(manual):
         assert page.shop.tasks.send_receipt.dispatch(42).outcome == "skipped"
 
 
-def test_task_cannot_dispatch_itself_but_can_snooze(db):
+def test_echo_of_a_job_is_skipped(db):
     outcomes = []
 
     def poll():

@@ -11,7 +11,6 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.urls import clear_url_caches
 
-from django_leasequeue import Dedup
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
@@ -111,10 +110,7 @@ def test_cleanup_and_new_dispatch_after_a_termination(
     with transaction.atomic():
         upload.cancel(terminate=True)
         holder.cancel(terminate=True)
-        for dedup, outcome in ("k", "skipped"), (Dedup("k", rerun=True), "rerun"):
-            assert (
-                task.using(dedup=dedup).dispatch(announcement.path).outcome == outcome
-            )
+        assert task.using(dedup="k").dispatch(announcement.path).outcome == "rerun"
 
     assert announcement.wait() != pid
     statuses = Job.objects.order_by("pk").values_list("status", flat=True)

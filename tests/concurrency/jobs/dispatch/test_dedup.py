@@ -391,8 +391,8 @@ def test_holder_claimed_before_replace_keeps_its_arguments(asked):
     after = row(former)
     assert (job.args, after["args"]) == ("[1,2]", [1, 2])
     assert done.job.pk == former.pk
-    assert done.outcome == ("rerun" if asked.rerun else "skipped")
-    assert after["next_args"] == ([3, 4] if asked.rerun else None)
+    assert done.outcome == "rerun"
+    assert after["next_args"] == [3, 4]
 
 
 @pytest.mark.core

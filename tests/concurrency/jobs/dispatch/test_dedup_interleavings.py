@@ -59,6 +59,11 @@ SCENARIOS = [
     Scenario("pending", RERUN, "claim"),
     Scenario("running", PLAIN, "settle"),
     Scenario("running", RERUN, "settle"),
+    Scenario("running", REPLACE, "settle"),
+    Scenario("running", REPLACE, "dispatch"),
+    Scenario("stopping", PLAIN, "settle"),
+    Scenario("stopping", PLAIN, "dispatch"),
+    Scenario("running", PLAIN, "cancel"),
     Scenario("finished", PLAIN, "prune"),
     Scenario("pending", PLAIN, "cancel"),
     Scenario("pending", REPLACE, "cancel"),
@@ -132,11 +137,15 @@ def prepare_calls(scene, inside):
         cursor.execute("DELETE FROM leasequeue_job")
     job = None
     if scene.state is not None:
-        traits = {} if scene.state in ("pending", "running") else {"succeeded": True}
+        traits = (
+            {"succeeded": True} if scene.state in ("finished", "taken over") else {}
+        )
         JobFactory(queue="default", dedup_id="k", dedup_hold="finished", **traits)
         Job.objects.update(finished_at=DatabaseNow(-9) if traits else None)
-    if scene.state == "running":
+    if scene.state in ("running", "stopping"):
         (job,) = claim()
+    if scene.state == "stopping":
+        Job.objects.all().cancel()
     if scene.state == "taken over":
         Job.objects.update(dedup_id=None, released_dedup_id="k")
 

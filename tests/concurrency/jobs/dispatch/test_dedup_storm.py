@@ -1,5 +1,6 @@
 """A stress test with six dispatchers and four workers competing for three dedup ids."""
 
+import json
 import threading
 from collections import Counter
 
@@ -19,7 +20,7 @@ from tests.support.helpers import (
     in_thread,
     together,
 )
-from tests.support.job_rows import claim
+from tests.support.job_rows import claim, row, settle_with_retry
 from tests.tasks import add
 
 DISPATCHERS, WORKERS, IDS = 6, 4, 3
@@ -65,7 +66,7 @@ def dispatch_batch(key, number):
 )
 @pytest.mark.slow
 def test_dedup_under_heavy_contention(dispatch):
-    """Each job runs once, without errors, and no dedup id ever has two unfinished jobs.
+    """Each round of a job runs once, and no dedup id ever has two unfinished jobs.
 
     The only deadlocks allowed are those described in dispatch_in_transaction(); a batch
     retries these automatically.
@@ -87,7 +88,7 @@ def test_dedup_under_heavy_contention(dispatch):
         with connection.execute_wrapper(error_recorder):
             while not stop.is_set() or Job.objects.pending().exists():
                 for job in claim(2):
-                    ran[job.id] += 1
+                    ran[job.id, job.round] += 1
                     # settle() returns BUSY while a dispatch has the row locked.
                     assert eventually(
                         lambda job=job: settle(job) is SettleStatus.WRITTEN
@@ -118,7 +119,9 @@ def test_dedup_under_heavy_contention(dispatch):
     stored = set(Job.objects.values_list("pk", flat=True))
     done = [result for caller_results in returned for result in caller_results]
     assert {result.job.pk for result in done} == stored
-    assert ran == Counter(dict.fromkeys(stored, 1))
+    rounds = dict(Job.objects.values_list("pk", "round"))
+    assert ran == Counter((pk, n + 1) for pk in stored for n in range(rounds[pk]))
+    assert max(rounds.values()) == 1 or dispatch is dispatch_with_replace
     assert sum(result.added for result in done) == len(stored)
     assert not Job.objects.exclude(status="succeeded").exists()
     print(
@@ -131,6 +134,43 @@ def test_dedup_under_heavy_contention(dispatch):
         or connection.vendor != "mysql"
     ):
         assert deadlocks == []
+
+
+@pytest.mark.parametrize("replace", [False, True], ids=["cancel first", "replace"])
+@pytest.mark.slow
+def test_last_dispatch_is_never_lost(replace):
+    """Each dispatch runs if nothing follows it, whatever the state of the one before."""
+    stop, succeeded = threading.Event(), set()
+
+    def call(key):
+        task = add.using(dedup=Dedup(f"k{key}", replace=replace))
+        for last in range(1, 20 * REPEAT_FACTOR, 2):
+            job, _ = task.dispatch(key, last - 1)
+            # The worker may or may not have stored the outcome by the next dispatch.
+            eventually(lambda job=job: row(job)["status"] != "pending", interval=0)
+            if not replace:
+                holder = Job.objects.filter(pk=job.pk)
+                eventually(lambda holder=holder: not holder.cancel().busy)
+            task.dispatch(key, last)
+            eventually(lambda last=last: (key, last) in succeeded)
+            unfinished = Job.objects.filter(dedup_id=f"k{key}", finished_at=None)
+            eventually(lambda unfinished=unfinished: not unfinished.exists())
+
+    def work():
+        while not stop.is_set():
+            for job in claim(2):
+                settle_with_retry(job)
+                succeeded.add(tuple(json.loads(job.args)))
+
+    with in_thread(
+        lambda: together(2, lambda _: work(), timeout=6 * DEADLINE)
+    ) as workers:
+        try:
+            together(IDS, call, timeout=6 * DEADLINE)
+        finally:
+            stop.set()
+        workers.result(2 * DEADLINE)
+    assert {(key, 19) for key in range(IDS)} <= succeeded
 
 
 def settle(job):

@@ -50,7 +50,7 @@ STATES = {
     "running": ({"leased": True}, "skipped"),
     "cancel asked for": (
         {"leased": True, "cancel_requested_at": DatabaseNow()},
-        "skipped",
+        "rerun",
     ),
     "waiting for retry": ({"scheduled": True, "attempts": 1, "claims": 1}, "skipped"),
     "lease run out": ({"expired": True}, "skipped"),
@@ -62,7 +62,7 @@ STATES = {
 
 @pytest.mark.parametrize("state", STATES)
 def test_dedup_outcome_for_each_job_state(state):
-    """A dispatch is skipped if the holder is unfinished, and added if it has finished."""
+    """A dispatch is a duplicate if the holder is unfinished, and added if it has finished."""
     traits, expected = STATES[state]
     JobFactory(queue="default", dedup_id="k", dedup_hold="finished", **traits)
     assert dispatch().outcome == expected
@@ -74,33 +74,30 @@ def test_dedup_outcome_for_each_job_state(state):
 
 @pytest.mark.parametrize("rerun", [False, True])
 def test_replace_during_run_creates_no_duplicates(rerun):
-    """Five replaces are all skipped or, with rerun=True, cause one rerun afterwards."""
+    """Five replaces cause one rerun afterwards, with or without rerun=True."""
     dispatch("a", "b")
     (running,) = claim()
     for number in range(5):
         requested = Dedup("k", replace=True, rerun=rerun)
         result = dispatch(number, number, dedup=requested)
-        assert (result.job.pk, result.outcome) == (
-            running.id,
-            "rerun" if rerun else "skipped",
-        )
+        assert (result.job.pk, result.outcome) == (running.id, "rerun")
         assert claim() == []
     assert settle(running, Succeeded("3")) == "written"
     followers = claim()
-    assert [job.args for job in followers] == (["[4,4]"] if rerun else [])
+    assert [job.args for job in followers] == ["[4,4]"]
     assert Job.objects.count() == 1
 
 
 def test_replace_keeps_arguments_of_running_job():
-    """The row keeps the arguments that are really in use, also after the run fails."""
+    """The row keeps the arguments that are really in use, until the run ends."""
     dispatch("payload", "A")
     (running,) = claim()
-    assert dispatch("payload", "B", dedup=Dedup("k", replace=True)).outcome == "skipped"
+    assert dispatch("payload", "B", dedup=Dedup("k", replace=True)).outcome == "rerun"
     during = row(running)
     assert during["args"] == ["payload", "A"]
-    assert during["next_args"] is None
+    assert during["next_args"] == ["payload", "B"]
     settle(running, Failed(ERROR))
-    assert row(running)["args"] == ["payload", "A"]
+    assert row(running)["args"] == ["payload", "B"]
 
 
 # --- Expiry of the dedup window

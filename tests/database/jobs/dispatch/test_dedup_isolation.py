@@ -185,7 +185,7 @@ def test_dedup_id_previously_held_by_other_task(dispatch, level, snapshot):
 def expected_outcome(outcome, flag, holder):
     if outcome == "skipped" and flag == "replace" and holder.status == "pending":
         return "replaced"
-    if outcome == "skipped" and flag == "rerun" and holder.status == "running":
+    if outcome == "skipped" and flag and holder.status == "running":
         return "rerun"
     return outcome
 

@@ -6,6 +6,7 @@ import pytest
 from django.db import transaction
 
 from django_leasequeue import Dedup, Rate, every
+from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import moving_clock
 from tests.support.job_rows import claim, row, settle_with_retry
@@ -49,35 +50,31 @@ def test_new_priority_moves_the_job_up_in_its_waiting_line():
 
 
 @pytest.mark.parametrize(
-    "options, message",
-    [
-        ({"group": "other"}, "group"),
-        ({"concurrency": "other"}, "key part of the dedup id"),
-        ({"rate": Rate("other", 1, per=1)}, "key part of the dedup id"),
-    ],
+    "options", [{"concurrency": "other"}, {"rate": Rate("other", 1, per=1)}]
 )
-def test_ignored_option_warns_before_anything_is_written(options, message):
+def test_rerun_with_another_key_is_refused(options):
     usual = newest.using(group="g", concurrency="k", priority=3)
     job, _ = usual.dispatch(1, 1)
     claim()
     usual.dispatch(2, 2)
     before = row(job)
-    with pytest.raises(RuntimeWarning, match=message):
+    with pytest.raises(DedupConflict, match="key part of the dedup id"):
         usual.using(**options).dispatch(3, 3)
     assert row(job) == before
+    assert usual.using(**options).dispatch(1, 1).outcome == "rerun"
 
 
-def test_only_a_different_predecessor_warns():
-    first, second = (add.dispatch(1, 1).job for _ in range(2))
+def test_only_a_different_predecessor_is_refused():
+    first, second = (add.using(group="g").dispatch(1, 1).job for _ in range(2))
     follower = newest.using(after=first)
     Job.objects.dispatch_many([follower.spec(1, 1), follower.spec(2, 2)])
     follower.dispatch(3, 3)
     for options in ({"after": second}, {"after_group": "g"}):
-        with pytest.raises(RuntimeWarning, match="ignores its after"):
+        with pytest.raises(DedupConflict, match="wouldn't wait"):
             newest.using(**options).dispatch(4, 4)
 
 
-def test_rerun_without_replace_keeps_the_options_without_a_warning():
+def test_rerun_without_replace_keeps_the_options():
     dedup = Dedup("id", rerun=True)
     Schedule.objects.put("s", add, every(hours=1, args=[1, 1], dedup=dedup))
     add.using(dedup=dedup).dispatch(1, 1)

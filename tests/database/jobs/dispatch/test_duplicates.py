@@ -121,6 +121,13 @@ EXPECTED_BY_FLAGS = {
         ("extended", "window"),
     ),
 }
+# With these flags, a running holder that would release its id at its end runs again.
+RERUNS_UNLESS_ID_IS_KEPT = {
+    "replace",
+    "replace postpone",
+    "extend replace",
+    "extend replace postpone",
+}
 CASES = [(how, asked) for how in HOLD_RULES for asked in EXPECTED_BY_FLAGS]
 
 
@@ -187,9 +194,12 @@ def test_documented_outcome_table_matches():
     rows = documents.table("option | pending", documents.DEDUP_PAGE)
     for flag_names, cells in EXPECTED_BY_FLAGS.items():
         applying = [row[1:] for row in rows if row[0].strip("`") in flag_names.split()]
-        for status, (outcome, _) in enumerate(cells):
+        outcomes = [outcome for outcome, _ in cells]
+        if flag_names in RERUNS_UNLESS_ID_IS_KEPT:
+            outcomes[1] = "rerun"
+        for status, outcome in enumerate(outcomes):
             results = [row[status] for row in applying if row[status] != "skipped"]
-            assert [*results, "skipped"][0] == outcome, (flag_names, status)
+            assert [*results, "skipped"][0].startswith(outcome), (flag_names, status)
 
 
 def dedup_id(hold_rule, flag_names):
@@ -244,6 +254,12 @@ def expectation(state, hold_rule, flag_names, holder):
         )
     group = [state in PENDING, state in RUNNING, state in FINISHED].index(True)
     outcome, changes = EXPECTED_BY_FLAGS[flag_names][group]
+    if (
+        state in RUNNING
+        and not finished_holds
+        and flag_names in RERUNS_UNLESS_ID_IS_KEPT
+    ):
+        outcome, changes = "rerun", f"{changes} rerun next_args next_run_at"
     changed = {"suppressed": 1, "last_suppressed_at": "now"}
     for change in changes.split():
         if change == "window" and "ttl" in rules:
@@ -252,6 +268,8 @@ def expectation(state, hold_rule, flag_names, holder):
             changed |= {"args": [9], "kwargs": {"b": 8}}
         if change == "run_at":
             changed["run_at"] = f"now + {HOUR}"
+        if change == "next_run_at":
+            changed["next_run_at"] = f"now + {HOUR}"
         if change == "rerun":
             changed["rerun"] = True
         if change == "next_args":
