@@ -77,6 +77,16 @@ def test_job_takes_the_arguments_and_options_of_the_tick(fire_next, options_by_t
     assert (job.args, job.meta) == ([tick.hour, 0], {"hour": tick.hour})
 
 
+def test_job_joins_a_group_that_is_awaited(fire_next, options_by_tick):
+    schedule = create_hourly()
+    [job] = fire_next(schedule).jobs
+    group = str(nth_tick(schedule, 2))
+    add.using(group=group).dispatch(1, 2)
+    add.using(after_group=group).dispatch(1, 2)
+    fire_next(schedule)
+    assert row(job)["group"] == group
+
+
 def test_job_stays_in_a_group_that_is_awaited(fire_next, options_by_tick):
     schedule = create_hourly()
     [job] = fire_next(schedule).jobs
