@@ -19,3 +19,5 @@ SECRET_KEY = "only for benchmarks"
 USE_TZ = True
 # The atomic benchmark tasks have a timeout that exceeds the chaos test's short lease.
 SILENCED_SYSTEM_CHECKS = ["leasequeue.E202"]
+# The cluster benchmark runs workers in a multi-primary group on purpose.
+SILENCED_SYSTEM_CHECKS += ["leasequeue.W122", "leasequeue.W123"]

@@ -35,6 +35,7 @@ from django_leasequeue.utils.validation import as_name_tuple
 
 if TYPE_CHECKING:
     from django_leasequeue import monitoring
+    from django_leasequeue.checks import worker_startup
     from django_leasequeue.monitoring import routed_health
     from django_leasequeue.worker import options, web
 else:
@@ -43,6 +44,7 @@ else:
     routed_health = LazyModule("django_leasequeue.monitoring.routed_health")
     options = LazyModule("django_leasequeue.worker.options")
     web = LazyModule("django_leasequeue.worker.web")
+    worker_startup = LazyModule("django_leasequeue.checks.worker_startup")
 
 logger = logging.getLogger("django_leasequeue.views")
 
@@ -269,7 +271,9 @@ class RunJobsView(_TokenView):
         is_cron = not _is_from_browser(request) and self.is_cron_request(request)
         if not is_cron and not self._has_valid_token(request):
             return _refused_response()
-        report = web.run_in_web_process(self._build_worker_options())
+        report = web.run_in_web_process(
+            self._build_worker_options(), worker_startup.check_worker_database
+        )
         is_broken = report.status == "error"
         return JsonResponse(
             {"status": report.status, **report.counts, "running": report.running},

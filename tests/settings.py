@@ -145,6 +145,8 @@ TEMPLATES = [
 ]
 # Tests with short leases also load atomic test tasks, whose timeouts are too long for such leases.
 SILENCED_SYSTEM_CHECKS = ["leasequeue.E202"]
+if os.environ.get("LEASEQUEUE_TEST_SQLITE") == "plain":
+    SILENCED_SYSTEM_CHECKS.append("leasequeue.W103")
 ROOT_URLCONF = "tests.urls"
 STATIC_URL = "static/"
 # This deliberately differs from the package's own default_auto_field.

@@ -16,10 +16,12 @@ from django.conf import settings
 from django.core import mail
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured, ObjectDoesNotExist
-from django.core.management import find_commands, get_commands
+from django.core.management import find_commands, get_commands, load_command_class
 from django.db import Error as DatabaseError
+from django.db.models import Model
 
 from django_leasequeue.conf import conf
+from django_leasequeue.conf.settings import SETTINGS
 from django_leasequeue.db.errors import iter_chained_errors
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.tracebacks import safe_str
@@ -27,6 +29,10 @@ from django_leasequeue.utils import storable_text
 
 Check = Callable[..., list[CheckMessage]]
 CHECKS: list[Check] = []
+
+
+class BlockingWarning(Warning):
+    """A warning that stops a worker. Unlike an error, it lets `migrate` and other commands run."""
 
 
 def register(check: Check) -> Check:
@@ -37,17 +43,20 @@ def register(check: Check) -> Check:
 
 @register
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
-    """Check the LEASEQUEUE setting, and warn if its name appears to be misspelled."""
+    """Check the LEASEQUEUE setting, and report a misspelling of its name."""
     messages = [
         make_check_message(problem.id, problem.message, problem.hint)
         for problem in conf.get_errors()
     ]
     if not hasattr(settings, "LEASEQUEUE"):
         names = filter(str.isupper, dir(settings))
-        for name in get_close_matches("LEASEQUEUE", names, n=1, cutoff=0.8):
-            message = f"The setting {name} is ignored, and LEASEQUEUE is not set."
-            hint = "If it is meant for the queue, rename it to LEASEQUEUE."
-            messages.append(make_check_message("W012", message, hint))
+        for name in get_close_matches("LEASEQUEUE", names, cutoff=0.8):
+            # A similar name, such as RELEASE_QUEUE, may be the project's own setting.
+            value = getattr(settings, name)
+            if isinstance(value, dict) and value.keys() & {*SETTINGS, "QUEUES"}:
+                message = f"The setting {name} is ignored, and LEASEQUEUE is not set."
+                hint = "Rename it to LEASEQUEUE."
+                messages.append(make_check_message("E012", message, hint))
     return messages
 
 
@@ -73,30 +82,47 @@ def check_immediate_setting(**kwargs: Any) -> list[CheckMessage]:
 
 @register
 def check_overridden_commands(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about management commands of this app that another app overrides."""
+    """Report management commands of this app that another app's command replaces."""
     app = apps.get_app_config(Job._meta.app_label)
     app_by_command = get_commands()
     return [
         make_check_message(
-            "W301",
+            # Another runjobs, such as that of django-extensions, succeeds without a worker.
+            "E301" if name == "runjobs" else "W307",
             f"'manage.py {name}' runs the command of {app_by_command[name]}, "
             f"not that of {app.name}.",
-            f"Put {app.name!r} above {app_by_command[name]!r} in INSTALLED_APPS.",
+            f"Put {app.name!r} above {app_by_command[name]!r} in INSTALLED_APPS. If you "
+            "run the queue's command under another name, silence this check.",
         )
         for name in find_commands(f"{app.path}/management")
         # The queue doesn't need its `shell`, which only changes the order of imports.
-        if name != "shell" and app_by_command.get(name, app.name) != app.name
+        if name != "shell"
+        and app_by_command.get(name, app.name) != app.name
+        and not _extends_command(name, app_by_command[name], app.name)
     ]
 
 
-# --- Helpers for building check messages
+def _extends_command(name: str, app_name: str, base_app_name: str) -> bool:
+    """Return whether one app's command is a subclass of the other app's."""
+    base = type(load_command_class(base_app_name, name))
+    try:
+        return isinstance(load_command_class(app_name, name), base)
+    except Exception:
+        return False
 
 
-def make_check_message(id: str, message: str, hint: str | None) -> CheckMessage:
-    """Return an Error if the id starts with "E", otherwise a Warning."""
-    message_class: Callable[..., CheckMessage] = (
-        Error if id.startswith("E") else Warning
-    )
+# --- Helpers for all checks
+
+
+def make_check_message(
+    id: str, message: str, hint: str | None, *, stops_worker: bool = False
+) -> CheckMessage:
+    """Return an Error if the id starts with "E", otherwise a Warning or a BlockingWarning."""
+    message_class: Callable[..., CheckMessage] = Warning
+    if id.startswith("E"):
+        message_class = Error
+    elif stops_worker:
+        message_class = BlockingWarning
     return message_class(message, hint=hint, id=f"leasequeue.{id}")
 
 
@@ -124,6 +150,12 @@ def make_import_error_message(
         "If a table, column or row is missing, run 'manage.py migrate' first."
     )
     return make_check_message(id, message, f"{hint} {migrate_hint}")
+
+
+def get_concrete_models() -> list[type[Model]]:
+    """Return those models of this app that have a table."""
+    app = apps.get_app_config(Job._meta.app_label)
+    return [model for model in app.get_models() if not model._meta.proxy]
 
 
 def describe_error(error: Exception) -> str:

@@ -41,6 +41,8 @@ JOB_ID_COLUMNS: list[tuple[type[Model], str]] = [
     (StackRequest, "job_id"),
     (Submission, "job"),
 ]
+# The tables whose rows decide when and whether a new job with an old id runs.
+_INHERITED_TABLES = {model._meta.db_table for model in (Dependency, GroupWait, Expiry)}
 
 
 def check_job_ids(alias: str) -> Iterator[CheckMessage]:
@@ -77,7 +79,12 @@ def check_job_ids(alias: str) -> Iterator[CheckMessage]:
                 "remove those jobs and dispatch them again after this repair. "
             )
         text += "Run the following SQL before the next dispatch."
-        yield make_check_message("W131", text, ";\n".join(statements) + ";")
+        yield make_check_message(
+            "W131",
+            text,
+            ";\n".join(statements) + ";",
+            stops_worker=not _INHERITED_TABLES.isdisjoint(tables),
+        )
 
 
 def _get_highest(model: type[Model], column: str, alias: str) -> int:

@@ -15,7 +15,7 @@ from django_leasequeue.models import Job
 
 @register
 def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
-    """Warn if django-cacheops automatically caches one of this app's models.
+    """Report this app's models that django-cacheops automatically caches.
 
     The app excludes its models from caching at startup. A project's CACHEOPS setting
     can override that, however, and the exclusion doesn't cover proxy models defined in
@@ -35,7 +35,7 @@ def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
     entries = ", ".join(f"{label!r}: None" for label in cached)
     return [
         make_check_message(
-            "W302",
+            "E302",
             f"django-cacheops caches {', '.join(cached)}. The queue's writes don't invalidate "
             "that cache, so workers, wait() and your own queries would read outdated rows.",
             f"Set these entries in CACHEOPS: {entries}.",
@@ -82,31 +82,35 @@ def check_celery_bridge_is_installed(**kwargs: Any) -> list[CheckMessage]:
 
 @register
 def check_cascading_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about foreign keys through which pruning would delete a project's rows."""
+    """Report foreign keys through which pruning would delete a project's rows."""
     # Django 6.1 added DB_CASCADE.
     cascades = (models.CASCADE, getattr(models, "DB_CASCADE", None))
     return [
         make_check_message(
-            "W305",
+            "E305",
             f"{relation.field} cascades, so pruning a job deletes its {meta.object_name} too.",
-            "Use on_delete=SET_NULL. Silence this check if the row should go with its job.",
+            "Use on_delete=SET_NULL with null=True. If the row should go with its job, add "
+            "'leasequeue.E305' to SILENCED_SYSTEM_CHECKS.",
         )
         for relation in Job._meta.get_fields(include_hidden=True)
         if isinstance(relation, models.ManyToOneRel) and relation.on_delete in cascades
         if (meta := relation.field.model._meta).app_label != Job._meta.app_label
         and not meta.auto_created
+        and not relation.parent_link
     ]
 
 
 @register
 def check_tenant_apps(**kwargs: Any) -> list[CheckMessage]:
-    """Warn if django-tenants gives each tenant its own job table."""
+    """Report a django-tenants setting that gives each tenant its own job table."""
     entries = getattr(settings, "TENANT_APPS", ())
-    if not any(entry.partition(".")[0] == "django_leasequeue" for entry in entries):
+    if not {"django_leasequeue", "django_leasequeue.apps.LeaseQueueConfig"} & {
+        *entries
+    }:
         return []
     return [
         make_check_message(
-            "W306",
+            "E306",
             "django_leasequeue is in TENANT_APPS, so a tenant's jobs are stored in its own "
             "schema, where no worker looks for them.",
             "List the app only in SHARED_APPS. Once the jobs in the tenants' schemas are no "

@@ -41,6 +41,7 @@ def check_pgpool(connection: Any) -> Iterator[CheckMessage]:
                 "While the standby lags, cancellations are missed and jobs are held up.",
                 "Turn off load_balance_mode, or send the project's application_name to "
                 "the primary with app_name_redirect_preference_list.",
+                stops_worker=True,
             )
 
 

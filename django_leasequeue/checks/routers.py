@@ -7,7 +7,7 @@ from typing import Any
 from django.apps import apps
 from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, router
+from django.db import router
 
 from django_leasequeue.checks import make_check_message, register
 from django_leasequeue.checks.tasks import make_per_task_check
@@ -62,21 +62,23 @@ def _find_problems(queue: str) -> Iterator[str]:
 @register
 @make_per_task_check
 def check_atomic_task_databases(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn if an atomic task's transaction covers none of the project's models."""
+    """Report an atomic task whose transaction covers none of the project's models."""
     alias = routing.get_queue_database(task.queue)
-    if not task.atomic or alias == DEFAULT_DB_ALIAS:
+    if not task.atomic:
         return
     # A router for tenants or shards may be unable to answer outside a request.
     with contextlib.suppress(Exception):
-        if not any(
-            router.db_for_write(model) == alias
+        model_aliases = {
+            router.db_for_write(model)
             for model in apps.get_models()
             if not model._meta.app_label.startswith(Job._meta.app_label)
-        ):
+        }
+        if model_aliases and alias not in model_aliases:
             yield make_check_message(
-                "W127",
+                "E127",
                 f"The transaction of the atomic task {task.name!r} is in the database "
                 f"{alias!r}, so its writes to your models are never rolled back.",
                 "Use transaction.atomic() in the task instead, and make the task safe to "
-                "repeat. Silence this check if the task only dispatches jobs.",
+                "repeat. If the task only writes to that database, as by dispatching jobs, add "
+                "'leasequeue.E127' to SILENCED_SYSTEM_CHECKS.",
             )

@@ -1,4 +1,4 @@
-"""System checks for missing migrations or indexes, broken schedules and jobs that can't be run.
+"""System checks for missing migrations or tables, broken schedules and jobs that can't be run.
 
 Checks must be fast, and pending jobs aren't indexed by task, so only a sample of each
 queue's jobs is inspected.
@@ -9,31 +9,28 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
-from django.apps import apps
 from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks import get_concrete_models, make_check_message
 from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.job_ids import check_job_ids
 from django_leasequeue.checks.pgpool import check_pgpool
+from django_leasequeue.checks.repairs import check_indexes_and_triggers
 from django_leasequeue.concurrency import limits_to_column_values
 from django_leasequeue.concurrency.limit_keys import get_own_limits
-from django_leasequeue.conf import conf
 from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
 )
-from django_leasequeue.db.schema.repairs import get_repairs
 from django_leasequeue.jobs.actions.current_limits import (
     get_declared_limits,
     has_outdated_limits,
 )
 from django_leasequeue.models import GroupWait, Job, Schedule
-from django_leasequeue.private_api.framework import has_applied_migrations
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
@@ -76,28 +73,9 @@ def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
             "Restore it, or run 'manage.py migrate leasequeue zero --fake' and then "
             "'manage.py migrate'.",
         )
-    # A test database that was created without migrations has no triggers.
-    elif has_applied_migrations(connections[alias], Job._meta.app_label):
-        # check_settings() reports invalid settings.
-        with contextlib.suppress(ImproperlyConfigured):
-            yield from _check_indexes_and_triggers(alias)
-
-
-def _check_indexes_and_triggers(alias: str) -> Iterator[CheckMessage]:
-    for model in apps.get_app_config(Job._meta.app_label).get_models():
-        if model._meta.proxy:
-            continue
-        repairs = get_repairs(
-            connections[alias], model, Job._meta.db_table, conf.notify
-        )
-        for name, statements in repairs.items():
-            yield make_check_message(
-                "W129",
-                f"The index, unique constraint or trigger {name} of table {model._meta.db_table} "
-                f"in database {alias!r} is missing or unusable. To restore it, run the "
-                "following SQL outside a transaction.",
-                "\n".join(f"{sql.strip()};" for sql in statements),
-            )
+    # check_settings() reports invalid settings.
+    with contextlib.suppress(ImproperlyConfigured):
+        yield from check_indexes_and_triggers(connections[alias], get_concrete_models())
 
 
 def _check_broken_schedules(alias: str) -> Iterator[CheckMessage]:

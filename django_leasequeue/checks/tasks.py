@@ -110,6 +110,29 @@ def _check_module_import(name: str) -> Iterator[CheckMessage]:
 
 
 @register
+def check_task_locations(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about tasks in modules that workers don't import, such as a views module.
+
+    This comes before the other checks of tasks, so that they see those tasks too.
+    """
+    with contextlib.suppress(Exception):  # Django's own checks report URLconf errors.
+        get_resolver().url_patterns  # noqa: B018, which imports them
+    return make_per_task_check(_check_task_location)()
+
+
+def _check_task_location(task: TaskOptions) -> Iterator[CheckMessage]:
+    module = registry.get_task_module(task)
+    if _TEST_MODULE_PATTERN.search(module) or registry.is_discoverable(module):
+        return
+    yield make_check_message(
+        "W209",
+        f"The task {task.name!r} can't be dispatched: workers do not import {module!r}.",
+        "Move it to the 'tasks' module of an installed app, or add the module to "
+        "LEASEQUEUE['TASK_MODULES'].",
+    )
+
+
+@register
 @make_per_task_check
 def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report an atomic task that could hold SQLite's write lock until the job's lease expires."""
@@ -218,34 +241,35 @@ def _check_dedup_parameters(function: Callable[..., Any], schedule: Schedule) ->
 @register
 @make_per_task_check
 def check_cron_expressions(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn about cron expressions that are valid but probably don't fire when intended."""
+    """Report cron expressions that are valid but probably don't fire when intended."""
     for rule in task.schedule:
         with translation.override(None):
             warnings = get_schedule_warnings(rule.kind, rule.text)
         for warning in warnings:
             yield make_check_message(
-                "W210",
+                "E210",
                 f"The cron line {rule.text!r} of the schedule {rule.name!r} is probably a "
                 "mistake.",
-                warning,
+                f"{warning} If you mean these times, list them: 0-59 for *, 0,45 for */45, "
+                "or 1,2-7 for 1-7.",
             )
 
 
 @register
 @make_per_task_check
 def check_ineffective_options(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn about options of a task or its schedules that other options cancel out."""
+    """Report options of a task or its schedules that other options cancel out."""
     if task.module:
         return  # An extension, such as the Celery bridge, has chosen the options.
     for problem, hint in _find_ineffective_options(task):
-        yield make_check_message("W211", f"The task {task.name!r} {problem}.", hint)
+        yield make_check_message("E211", f"The task {task.name!r} {problem}.", hint)
     for rule in task.schedule:
         schedule = Schedule(**rule.columns(task.name))
         with translation.override(None):
             hints = list(iter_option_warnings(schedule))
         for hint in hints:
             message = f"The schedule {rule.name!r} has an option without effect."
-            yield make_check_message("W211", message, hint)
+            yield make_check_message("E211", message, hint)
 
 
 def _find_ineffective_options(task: TaskOptions) -> Iterator[tuple[str, str]]:
@@ -270,16 +294,23 @@ def _find_ineffective_options(task: TaskOptions) -> Iterator[tuple[str, str]]:
 
 
 def _has_chosen_attempts(task: TaskOptions) -> bool:
-    """Return whether the task, a schedule of it or their queues override the single attempt."""
+    """Return whether the task, a schedule of it or the settings give a number of attempts."""
     return any(
-        source.max_attempts or conf.max_attempts(source.queue or task.queue) > 1
+        source.max_attempts or _has_attempts_setting(source.queue or task.queue)
         for source in (task, *task.schedule)
+    )
+
+
+def _has_attempts_setting(queue: str) -> bool:
+    # An explicit 1 counts too, as in test settings that turn retries off.
+    return conf.max_attempts(queue) > 1 or "MAX_ATTEMPTS" in (
+        get_raw_settings() | get_raw_queue_settings().get(queue, {})
     )
 
 
 @register
 def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about a BACKOFF setting if none of the tasks that it applies to is ever retried."""
+    """Report a BACKOFF setting if none of the tasks that it applies to is ever retried."""
     tasks, messages = _load_tasks(), []
     # check_settings() reports invalid settings.
     with contextlib.suppress(ImproperlyConfigured):
@@ -292,14 +323,14 @@ def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
                 scope = "LEASEQUEUE" if queue is None else f"The queue {queue!r}"
                 message = f"{scope} has a BACKOFF, but its tasks have only one attempt."
                 hint = "Set MAX_ATTEMPTS beside it: to 1 if your dispatches set max_attempts."
-                messages.append(make_check_message("W211", message, hint))
+                messages.append(make_check_message("E211", message, hint))
     return messages
 
 
 @register
 @make_per_task_check
 def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn about times in a declared schedule that were computed from now() at import."""
+    """Report times in a declared schedule that were computed from now() at import."""
     for rule in task.schedule:
         for option, values in (
             ("starts", [rule.starts]),
@@ -309,7 +340,7 @@ def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
         ):
             if any(map(is_clock_reading, values)):
                 yield make_check_message(
-                    "W212",
+                    "E212",
                     f"The option {option} of the schedule {rule.name!r} seems to be computed "
                     "from now(), so it changes whenever a worker starts, and only then.",
                     "Write out a fixed datetime, without microseconds. A task finds its "
@@ -320,7 +351,7 @@ def check_schedule_times(task: TaskOptions) -> Iterator[CheckMessage]:
 @register
 @make_per_task_check
 def check_outer_decorators(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn if the function's name in its module refers to a wrapper around the task."""
+    """Report a task whose function's name, in its module, refers to a wrapper around the task."""
     if task.module:
         return  # An extension, such as the Celery bridge, has registered the task.
     module = sys.modules.get(registry.get_task_module(task))
@@ -329,30 +360,10 @@ def check_outer_decorators(task: TaskOptions) -> Iterator[CheckMessage]:
     # would also pass isinstance().
     if not issubclass(type(outer), Task) and getattr(outer, "options", None) is task:
         yield make_check_message(
-            "W214",
+            "E214",
             f"The task {task.name!r} has a decorator above @task, which its jobs skip.",
             "Move the decorator below @task.",
         )
-
-
-@register
-def check_task_locations(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about tasks in modules that workers don't import, such as a views module."""
-    with contextlib.suppress(Exception):  # Django's own checks report URLconf errors.
-        get_resolver().url_patterns  # noqa: B018, which imports them
-    return make_per_task_check(_check_task_location)()
-
-
-def _check_task_location(task: TaskOptions) -> Iterator[CheckMessage]:
-    module = registry.get_task_module(task)
-    if _TEST_MODULE_PATTERN.search(module) or registry.is_discoverable(module):
-        return
-    yield make_check_message(
-        "W209",
-        f"The task {task.name!r} can't be dispatched: workers do not import {module!r}.",
-        "Move it to the 'tasks' module of an installed app, or add the module to "
-        "LEASEQUEUE['TASK_MODULES'].",
-    )
 
 
 @register

@@ -89,12 +89,6 @@ def get_short_month_warnings(kind: str, expression: str) -> list[str]:
 
 def iter_option_warnings(schedule: "Schedule") -> Iterator[str]:
     """Yield a warning for each option of a schedule that another option cancels out."""
-    if schedule.missed == MISSED_ALL and schedule.overlap == OVERLAP_SKIP:
-        yield _(
-            'missed="all" runs only one of the missed ticks, because the others overlap '
-            'with its job. Set overlap="allow". To run the jobs one at a time, add a '
-            "concurrency key."
-        )
     if schedule.overlap != OVERLAP_SKIP and _has_constant_dedup_id(schedule):
         yield _(
             'overlap="allow" has no effect, because the schedule or its task has a dedup '

@@ -10,6 +10,7 @@ worker therefore outlives the request if necessary, and keeps its leases until i
 
 import threading
 from collections import Counter
+from collections.abc import Callable
 from contextvars import Context
 from dataclasses import replace
 from functools import cache
@@ -41,6 +42,7 @@ from django_leasequeue.worker.threads import handle_thread_failures, without_tra
 from django_leasequeue.worker.timed import record_timed_start
 
 Status = Literal["drained", "time_up", "busy", "error"]
+DatabaseCheck = Callable[[str], None]
 
 
 class RunReport(NamedTuple):
@@ -86,10 +88,12 @@ class WebWorker(InProcessWorker):
 class _WorkerThread(threading.Thread):
     """The thread of one request's WebWorker, which gets `threads` job threads."""
 
-    def __init__(self, options: WorkerOptions, threads: int) -> None:
+    def __init__(
+        self, options: WorkerOptions, threads: int, check: DatabaseCheck
+    ) -> None:
         super().__init__(name="leasequeue-web", daemon=True)
         assert options.duration is not None
-        self.options, self._threads = options, threads
+        self.options, self._threads, self._check = options, threads, check
         self._time_is_up_at = clock.now() + options.duration
         self.respond_at = self._time_is_up_at + options.shutdown_timeout
         self._progress = DrainProgress()
@@ -125,15 +129,15 @@ class _WorkerThread(threading.Thread):
                 self._run_worker()
         except BaseException:  # Importing a task module may even raise SystemExit.
             self._has_failed = True
-            # The migration check may have passed only because the database was unreachable.
-            _check_migrations.cache_clear()
+            # The checks may have passed only because the database was unreachable.
+            _check_database.cache_clear()
             logger.exception("RunJobsView could not run jobs.")
         finally:
             close_thread_connections()
             stop_watchdog_when_idle()
 
     def _run_worker(self) -> None:
-        _check_migrations(self.options.database)
+        _check_database(self.options.database, self._check)
         warn_if_marks_are_unavailable()
         options = record_timed_start(self.options)
         close_thread_connections()
@@ -149,8 +153,10 @@ class _WorkerThread(threading.Thread):
             self._worker.mark_broken()
 
 
-def run_in_web_process(options: WorkerOptions) -> RunReport:
+def run_in_web_process(options: WorkerOptions, check: DatabaseCheck) -> RunReport:
     """Run a timed worker, and wait for it until its duration and shutdown timeout are over.
+
+    `check` is called with the database's alias, and raises if the worker must not start.
 
     Raise RuntimeError inside a transaction. All other errors are logged.
     """
@@ -172,7 +178,7 @@ def run_in_web_process(options: WorkerOptions) -> RunReport:
         )
         has_error = any(thread.get_report().status == "error" for thread in earlier)
         return _build_report("error" if has_error else "busy", Counter(), earlier)
-    thread = _WorkerThread(options, options.threads - busy_threads)
+    thread = _WorkerThread(options, options.threads - busy_threads, check)
     thread.start()
     thread.join(min(thread.respond_at - clock.now(), threading.TIMEOUT_MAX))
     return thread.get_report()
@@ -188,10 +194,11 @@ def _build_report(
     )
 
 
-# Loading the migrations is slow, so check only until the check has passed.
+# Loading the migrations is slow, so check only until the checks have passed.
 @cache
-def _check_migrations(database: str) -> None:
+def _check_database(database: str, check: DatabaseCheck) -> None:
     if missing := get_unapplied_migrations(database):
         raise OperationalError(
             f"The database {database!r} lacks {', '.join(missing)}. Run 'manage.py migrate'."
         )
+    check(database)

@@ -46,24 +46,24 @@ def flaky(self):
     return self.request.retries
 
 
-def test_w502_second_app_has_another_broker(make_app, declare, monkeypatch):
-    second = make_app("memory://:secret@")
+def test_e502_second_app_has_another_broker(make_app, declare, monkeypatch):
+    second = make_app("filesystem://:secret@")
     declare(second, total)
     declare(second, flaky, bind=True)
-    text = check("W502")
+    text = check("E502")
     assert "'second'" in text and f"{__name__}.flaky" in text and "secret" not in text
     monkeypatch.setenv("CELERY_BROKER_URL", BRIDGE)
     check()
 
 
-def test_w502_environment_overrides_the_setting(app, monkeypatch):
-    monkeypatch.setenv("CELERY_BROKER_URL", "memory://")
-    assert "environment variable" in check("W502")
+def test_e502_environment_overrides_the_setting(app, monkeypatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", "filesystem://")
+    assert "environment variable" in check("E502")
 
 
-def test_w519_second_app_has_another_result_backend(make_app, declare):
+def test_e519_second_app_has_another_result_backend(make_app, declare):
     declare(make_app(backend="cache+memory://"), total)
-    assert "'second'" in check("W519")
+    assert "'second'" in check("E519")
 
 
 @pytest.mark.parametrize("backend", [BRIDGE, None])

@@ -83,10 +83,10 @@ def test_priority_as_text_is_read_as_on_redis(app, value, priority):
 
 
 @pytest.mark.parametrize("name", ["max_retries", "default_retry_delay"])
-def test_w511_task_with_a_retry_option_as_text_runs_but_cannot_retry(app, name):
+def test_e511_task_with_a_retry_option_as_text_runs_but_cannot_retry(app, name):
     define(app, **{name: "5"}).delay()
     assert run_all() == ["succeeded"]
-    assert name in check("W511")
+    assert name in check("E511")
 
 
 def test_starting_deadline_as_text(app):

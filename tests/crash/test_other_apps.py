@@ -99,9 +99,9 @@ def check(tmp_path, worker_process):
     return run
 
 
-def test_w302_names_the_cacheops_entries_to_change(check):
+def test_e302_names_the_cacheops_entries_to_change(check):
     output = check('CACHEOPS["leasequeue.job"] = CACHEOPS["*.*"]')
-    assert "leasequeue.W302" in output
+    assert "leasequeue.E302" in output
     assert "in CACHEOPS: 'leasequeue.job': None." in output
 
 

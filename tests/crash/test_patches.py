@@ -23,7 +23,10 @@ FILES = {
             *(f"django.contrib.{app}" for app in ["admin", "auth", "contenttypes"]),
         ]
         DATABASES = {
-            "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"},
+            "default": {
+                "ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3",
+                "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+            },
             # Nothing connects to this one.
             "pooled": {
                 "ENGINE": "django.db.backends.postgresql", "NAME": "shop",

@@ -227,8 +227,8 @@ def test_each_row_that_cannot_be_imported_is_named(create_row, models):
     assert [row.expression for row in Schedule.objects.all()] == ["86400", "3600"]
 
 
-def test_w517_installed_app():
-    assert [message.id for message in checks.check_celery_app()] == ["leasequeue.W517"]
+def test_e517_installed_app():
+    assert [message.id for message in checks.check_celery_app()] == ["leasequeue.E517"]
 
 
 def test_w518_rows_that_were_not_imported(create_row):

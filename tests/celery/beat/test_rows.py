@@ -200,7 +200,10 @@ def test_imported_rows_continue_where_their_schedules_were(create_row, poll, set
 
 
 def test_checks_point_to_the_setting(create_row, settings):
-    assert "CELERY_DATABASE_SCHEDULER" in checks.check_celery_app()[0].hint
+    [error] = checks.check_celery_app()
+    assert error.is_serious() and "CELERY_DATABASE_SCHEDULER" in error.hint
+    settings.LEASEQUEUE = settings.LEASEQUEUE | OFF
+    assert checks.check_celery_app() == []
     create_row()
     settings.LEASEQUEUE = settings.LEASEQUEUE | ON
     assert checks.check_celery_app() == []
@@ -212,7 +215,7 @@ def test_only_a_custom_scheduler_is_reported(app, settings, module):
     settings.LEASEQUEUE = settings.LEASEQUEUE | ON
     app.conf.beat_scheduler = f"{module}:DatabaseScheduler"
     ids = [message.id for message in checks.check_celery_app()]
-    assert ids == (["leasequeue.W517"] if module == "tenants" else [])
+    assert ids == (["leasequeue.E517"] if module == "tenants" else [])
 
 
 def test_row_that_was_renamed_after_the_import_is_reported(create_row, settings):

@@ -29,6 +29,7 @@ def check(*expected_ids):
     load()
     messages = checks.check_celery_app()
     assert [message.id[-4:] for message in messages] == list(expected_ids), messages
+    assert all(one.is_serious() == (".E" in one.id) for one in messages)
     return "\n".join(f"{message.msg} {message.hint}" for message in messages)
 
 
@@ -76,11 +77,16 @@ def test_invalid_setting_is_reported_once(settings):
         ("broker_url", None, "amqp"),
     ],
 )
-def test_w502_other_broker(app, name, url, scheme):
+def test_e502_other_broker(app, name, url, scheme):
     app.conf[name] = url
-    text = check("W502")
+    text = check("E502")
     assert f"to {scheme}," in text and "secret" not in text
     app.conf.task_always_eager = True
+    check()
+
+
+def test_memory_broker_of_test_settings_is_accepted(app):
+    app.conf.broker_url = "memory://"
     check()
 
 
@@ -162,7 +168,7 @@ def test_e507_queue_name(app, setting):
     assert "'a,b'" in check("E507")
 
 
-def test_w508_broadcast_and_queue_options(app):
+def test_e508_broadcast_and_queue_options(app):
     app.conf.task_queues = [
         Queue(
             "celery",
@@ -171,8 +177,10 @@ def test_w508_broadcast_and_queue_options(app):
         ),
         Broadcast("everyone"),
         Queue("limited", max_length=5, queue_arguments={"x-dead-letter-exchange": "x"}),
+        Queue("fresh", queue_arguments={"x-message-ttl": 1000}),
     ]
-    text = check("W508", "W508")
+    text = check("E508", "W504", "E508")
+    assert "TTL of the queue 'fresh'" in text
     assert "'everyone' is bound to a fanout" in text
     assert "max_length, x-dead-letter-exchange" in text
 
@@ -205,7 +213,7 @@ def test_w510_priorities_without_an_order(app, settings, setting):
     check()
 
 
-def test_w511_task_attributes(app):
+def test_e511_task_attributes(app):
     class AwaitingTask(Task):
         def __call__(self):
             pass
@@ -216,7 +224,7 @@ def test_w511_task_attributes(app):
     app.task(name="async", shared=False)(body)
     app.task(name="awaited", base=AwaitingTask, shared=False)(body)
     app.task(name="batch", Strategy="batches:strategy", shared=False)(start_up)
-    text = check("W511", "W511")
+    text = check("E511", "E511")
     assert "'async' is an `async def`" in text and "'batch' has a Strategy" in text
 
 
@@ -276,11 +284,11 @@ def test_w516_rounded_interval(app):
     assert "every 1 s instead of every 0.25 s" in check("W516")
 
 
-def test_w517_other_scheduler(app):
+def test_e517_other_scheduler(app):
     app.conf.beat_scheduler = "celery.beat.PersistentScheduler"
     check()
     app.conf.beat_scheduler = "redbeat.RedBeatScheduler"
-    check("W517")
+    check("E517")
 
 
 def test_import_command_needs_django_celery_beat():

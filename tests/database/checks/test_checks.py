@@ -13,14 +13,13 @@ from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.utils import ConnectionHandler
 
-from django_leasequeue.checks import databases
+from django_leasequeue.checks import BlockingWarning, databases
 from django_leasequeue.checks.databases import (
     check_column_collations,
     check_server_configuration,
 )
 from django_leasequeue.checks.servers import check_group_replication
 from django_leasequeue.db import group_replication
-from django_leasequeue.management.commands import runjobs
 from django_leasequeue.models import GroupWait, Queue
 from django_leasequeue.states import NO_DEPENDENCY_STATES, Blocked
 from django_leasequeue.tasks import registry
@@ -304,14 +303,7 @@ def test_runjobs_refuses_server_without_row_locks(settings):
         with pytest.raises(CommandError, match=r"is TiDB.*E121"):
             call_command("runjobs", "--job=1")
         settings.SILENCED_SYSTEM_CHECKS = ["leasequeue.E121"]
-        # The command now gets as far as its next check.
-        with (
-            mock.patch.object(
-                runjobs, "get_unapplied_migrations", return_value=["0099"]
-            ),
-            pytest.raises(CommandError, match="lacks 0099"),
-        ):
-            call_command("runjobs", "--job=1")
+        call_command("runjobs", "--in-process", "--drain")
 
 
 @mysql_only
@@ -349,6 +341,7 @@ def test_w109_limited_connection_charset():
         [warning] = run_server_checks()
     assert message_ids([warning]) == ["W109"]
     assert "uses latin1" in warning.msg
+    assert not isinstance(warning, BlockingWarning)  # Strict mode rejects such text.
 
 
 @mysql_only
@@ -376,6 +369,7 @@ def test_w119_inexact_collation():
         cursor.execute("ALTER TABLE leasequeue_queue CONVERT TO CHARACTER SET utf8mb4")
         [advice] = check_column_collations(old, [Queue])
         assert advice.id == "leasequeue.W119" and "'mail', in name, " in advice.msg
+        assert isinstance(advice, BlockingWarning)
         cursor.execute(advice.hint)
         assert list(check_column_collations(old, [Queue])) == []
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from django.apps import apps
 from django.core.checks import run_checks
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection, models, transaction
 from django.test.utils import CaptureQueriesContext
 
@@ -269,6 +269,13 @@ def test_starting_worker_reports_it(refund, is_silenced, settings, caplog):
     settings.SILENCED_SYSTEM_CHECKS = ["leasequeue.W131"] if is_silenced else []
     call_command("runjobs", "--in-process", "--drain", skip_checks=False)
     assert ("(leasequeue.W131)" in caplog.text) is not is_silenced
+
+
+def test_worker_refuses_to_start_if_new_jobs_would_inherit_dependencies():
+    tasks.add.using(after=tasks.add.dispatch(1, 2).job).dispatch(3, 4)
+    truncate_jobs()
+    with pytest.raises(CommandError, match="W131"):
+        call_command("runjobs", "--in-process", "--drain")
 
 
 @pytest.mark.parametrize("verb", ["DELETE FROM", "TRUNCATE"])

@@ -409,11 +409,6 @@ def get_messages(check, **options):
             {"on_timeout": "fail"},
         ),
         (
-            {"schedule": every(days=1, missed="all")},
-            'Set overlap="allow"',
-            {"schedule": every(days=1, missed="all", overlap="allow")},
-        ),
-        (
             {"schedule": every(days=1, overlap="allow"), "dedup": "x"},
             "has a dedup id",
             {"dedup": lambda: None},
@@ -430,16 +425,29 @@ def get_messages(check, **options):
         ),
     ],
 )
-def test_w211_option_without_effect(settings, options, text, cure):
+def test_e211_option_without_effect(settings, options, text, cure):
     settings.LEASEQUEUE = {"QUEUES": {"patient": {"MAX_ATTEMPTS": 3}}}
     with translation.override("de"):
         [message] = get_messages(tasks.check_ineffective_options, **options)
-    assert "W211" in message and text in message
+    assert "E211" in message and text in message
     assert get_messages(tasks.check_ineffective_options, **options | cure) == []
 
 
+def test_e205_missed_all_without_overlap():
+    rule = every(days=1, missed="all")
+    [message] = get_messages(tasks.check_schedules, schedule=rule)
+    assert "E205" in message and 'Set overlap="allow"' in message
+
+
 @pytest.mark.parametrize("is_per_queue", [False, True])
-def test_w211_backoff_setting_without_attempts(settings, is_per_queue):
+def test_e211_accepts_settings_that_turn_retries_off(settings, is_per_queue):
+    values = {"MAX_ATTEMPTS": 1}
+    settings.LEASEQUEUE = {"QUEUES": {"default": values}} if is_per_queue else values
+    assert get_messages(tasks.check_ineffective_options, retry_on=OSError) == []
+
+
+@pytest.mark.parametrize("is_per_queue", [False, True])
+def test_e211_backoff_setting_without_attempts(settings, is_per_queue):
     values = {"BACKOFF": abs}
     settings.LEASEQUEUE = {"QUEUES": {"default": values}} if is_per_queue else values
     [message] = get_messages(tasks.check_backoff_setting)
@@ -451,22 +459,35 @@ def test_w211_backoff_setting_without_attempts(settings, is_per_queue):
 
 @pytest.mark.parametrize("option", ["starts", "ends", "args", "kwargs"])
 @pytest.mark.parametrize("microsecond", [0, 123, 999_999])
-def test_w212_time_computed_at_import(option, microsecond):
+def test_e212_time_computed_at_import(option, microsecond):
     at = timezone.now().replace(microsecond=microsecond) + timedelta(hours=1)
     value = {"args": [at], "kwargs": {"at": at}}.get(option, at)
     rule = every(days=1, **{option: value})
     text = "".join(get_messages(tasks.check_schedule_times, schedule=rule))
-    assert (f"W212) The option {option} " in text) is (microsecond == 123)
+    assert (f"E212) The option {option} " in text) is (microsecond == 123)
 
 
-def test_w210_names_the_schedule_in_english():
+def test_e210_names_the_schedule_in_english():
     rule = cron("*/90 * * * *", name="sync")
     with registered_task(lambda: None, schedule=rule), translation.override("de"):
         [message] = [
             one for one in tasks.check_cron_expressions() if "'sync'" in one.msg
         ]
-    assert message.id == "leasequeue.W210"
-    assert message.hint.endswith("use every().")
+    assert message.id == "leasequeue.E210"
+    assert "use every()." in message.hint
+
+
+@pytest.mark.parametrize(
+    ("doubtful", "listed"),
+    [
+        ("* 9 * * *", "0-59 9 * * *"),
+        ("*/45 * * * *", "0,45 * * * *"),
+        ("0 0 1-7 * MON", "0 0 1,2-7 * MON"),
+    ],
+)
+def test_e210_accepts_the_spellings_of_its_hint(doubtful, listed):
+    assert get_messages(tasks.check_cron_expressions, schedule=cron(doubtful))
+    assert not get_messages(tasks.check_cron_expressions, schedule=cron(listed))
 
 
 def test_w207_dedup_id_that_looks_like_a_format_string():
@@ -484,17 +505,35 @@ def test_w207_dedup_id_that_looks_like_a_format_string():
             assert tasks.check_dedup_id_placeholders() == []
 
 
-def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "source", "ids"),
+    [
+        ("runjobs", "", ["E301"]),
+        (
+            "runjobs",
+            "from django.core.management import BaseCommand as Command",
+            ["E301"],
+        ),
+        (
+            "runjobs",
+            "from django_leasequeue.management.commands import runjobs\n"
+            "class Command(runjobs.Command): ...",
+            [],
+        ),
+        ("jobs", "", ["W307"]),
+    ],
+)
+def test_e301_shadowed_command(settings, tmp_path, monkeypatch, name, source, ids):
     """The first app in INSTALLED_APPS wins, and django-extensions also has a runjobs."""
     monkeypatch.syspath_prepend(str(tmp_path))
     commands = tmp_path / "other_queue" / "management" / "commands"
     commands.mkdir(parents=True)
     (tmp_path / "other_queue" / "__init__.py").touch()
-    (commands / "runjobs.py").touch()
+    (commands / f"{name}.py").write_text(source)
     (commands / "shell.py").touch()  # An app may have its own shell.
     try:
         for order, expected in (
-            (["other_queue", *settings.INSTALLED_APPS], ["W301"]),
+            (["other_queue", *settings.INSTALLED_APPS], ids),
             ([*settings.INSTALLED_APPS, "other_queue"], []),
         ):
             settings.INSTALLED_APPS = order
@@ -528,9 +567,8 @@ def test_w103_sqlite_without_the_write_lock(databases, mode):
     databases(default=sqlite(transaction_mode=mode))
     [found] = check_database_settings()
     assert check_ids([found]) == ["W103"]
-    assert found.hint.startswith(
-        "Set DATABASES['default']['OPTIONS']['transaction_mode']"
-    )
+    assert "'IMMEDIATE' to DATABASES['default']['OPTIONS']" in found.hint
+    assert not found.is_serious()
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", "immediate", "EXCLUSIVE"])
@@ -694,19 +732,27 @@ def test_no_warning_if_router_allows_job_tables_nowhere(databases, settings):
     assert check_database_settings() == []
 
 
-def test_w127_atomic_task_apart_from_the_models(settings):
+def test_e127_atomic_task_apart_from_the_models(settings):
     assert check_atomic_task_databases() == []
     settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_queue=lambda queue: "other")]
-    assert set(check_ids(check_atomic_task_databases())) == {"W127"}
+    assert set(check_ids(check_atomic_task_databases())) == {"E127"}
     settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda model: "other")]
     assert check_atomic_task_databases() == []
 
 
-def test_w306_job_table_for_each_tenant(settings):
-    settings.TENANT_APPS = ["shop"]
+def test_e127_jobs_in_the_default_database_and_all_models_elsewhere(settings):
+    def db_for_write(model):
+        return None if model._meta.app_label == "leasequeue" else "other"
+
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=db_for_write)]
+    assert set(check_ids(check_atomic_task_databases())) == {"E127"}
+
+
+def test_e306_job_table_for_each_tenant(settings):
+    settings.TENANT_APPS = ["shop", "django_leasequeue.contrib.celery"]
     assert check_tenant_apps() == []
     settings.TENANT_APPS = ["shop", "django_leasequeue"]
-    assert check_ids(check_tenant_apps()) == ["W306"]
+    assert check_ids(check_tenant_apps()) == ["E306"]
 
 
 def test_empty_default_database(databases, settings):
@@ -741,14 +787,15 @@ def test_w011_immediate_is_for_development(settings):
 
 
 @pytest.mark.parametrize("name", ["LEASEQUEUES", "LEASE_QUEUE", "LEASEQEUE"])
-def test_w012_misspelled_setting_name(settings, name):
+def test_e012_misspelled_setting_name(settings, name):
     setattr(settings, name, {"THREADS": 2})
     assert check_settings() == []
     del settings.LEASEQUEUE
     [message] = check_settings()
-    assert check_ids([message]) == ["W012"] and name in message.msg
-    delattr(settings, name)
-    assert check_settings() == []
+    assert check_ids([message]) == ["E012"] and name in message.msg
+    for own_value in ("releases", {"name": "releases"}):
+        setattr(settings, name, own_value)
+        assert check_settings() == []
 
 
 def test_e304_celery_url_without_the_bridge(settings, monkeypatch):

@@ -29,6 +29,7 @@ execute_from_command_line()
 SETTINGS_PY = """
 INSTALLED_APPS = ["django_leasequeue"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}
+DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
 """
 
 

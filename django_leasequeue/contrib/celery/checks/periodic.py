@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from celery import Celery, schedules
 from celery.app.defaults import DEFAULTS
 from django.apps import apps
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.db import DatabaseError, router
 
@@ -16,8 +17,8 @@ from django_leasequeue.models import Job, Schedule
 
 _MAX_LISTED_ROWS = 10
 _ROWS_HINT = (
-    "Set LEASEQUEUE['CELERY_DATABASE_SCHEDULER'] to True. Or run 'manage.py "
-    f"importcelerybeat', and remove {rows.APP_NAME!r} from INSTALLED_APPS."
+    "Set LEASEQUEUE['CELERY_DATABASE_SCHEDULER'] to True. Or set it to False, run "
+    f"'manage.py importcelerybeat', and remove {rows.APP_NAME!r} from INSTALLED_APPS."
 )
 
 
@@ -62,16 +63,17 @@ def _is_known_task(name: str) -> bool:
 
 
 def check_scheduler(app: Celery) -> Iterator[CheckMessage]:
-    """Warn if beat's entries may be stored elsewhere than in `beat_schedule`."""
+    """Report a scheduler whose entries workers don't read."""
     scheduler = app.conf.beat_scheduler
     # This scheduler is often chosen on beat's command line, so the app is the only sign.
-    if apps.is_installed(rows.APP_NAME) and not get_setting(
-        "CELERY_DATABASE_SCHEDULER"
+    if (
+        apps.is_installed(rows.APP_NAME)
+        and "CELERY_DATABASE_SCHEDULER" not in settings.LEASEQUEUE
     ):
-        yield Warning(
+        yield Error(
             "Workers don't read the periodic tasks of django-celery-beat.",
             hint=_ROWS_HINT,
-            id="leasequeue.W517",
+            id="leasequeue.E517",
         )
     elif scheduler and str(scheduler).replace(":", ".") not in (
         DEFAULTS["beat_scheduler"].replace(":", "."),
@@ -79,10 +81,10 @@ def check_scheduler(app: Celery) -> Iterator[CheckMessage]:
         "django_celery_beat.schedulers.DatabaseScheduler",
         "django",  # The library's alias for its scheduler.
     ):
-        yield Warning(
+        yield Error(
             f"The beat_scheduler {scheduler!r} is not used.",
             hint="Store other entries with Schedule.objects.put(), and remove the setting.",
-            id="leasequeue.W517",
+            id="leasequeue.E517",
         )
 
 

@@ -14,6 +14,7 @@ from django_leasequeue.extensions import check_queue_name
 
 # These arguments of a RabbitMQ queue ask for nothing that a job's queue lacks.
 _HARMLESS_QUEUE_ARGUMENTS = {"x-max-priority", "x-queue-mode", "x-queue-type"}
+_TTL_OPTIONS = {"message_ttl", "x-message-ttl"}
 
 
 def check_queues(app: Celery) -> Iterator[CheckMessage]:
@@ -40,21 +41,27 @@ def _check_queue_features(queue: Any) -> Iterator[CheckMessage]:
     exchanges = [queue.exchange, *(binding.exchange for binding in queue.bindings)]
     types = {exchange.type for exchange in exchanges if exchange is not None}
     for exchange_type in sorted(types - {"direct", "topic"}):
-        yield Warning(
+        yield Error(
             f"The queue {name!r} is bound to a {exchange_type} exchange, which is not honoured.",
             hint="One worker runs each job, so there is no broadcast. Use a direct or topic "
             "exchange.",
-            id="leasequeue.W508",
+            id="leasequeue.E508",
         )
     features = set[str](queue.queue_arguments or ()) - _HARMLESS_QUEUE_ARGUMENTS
     limits = ("expires", "max_length", "max_length_bytes", "message_ttl")
     features.update(limit for limit in limits if getattr(queue, limit) is not None)
-    if features:
+    if features & _TTL_OPTIONS:
+        yield Error(
+            f"The message TTL of the queue {name!r} is not honoured, so outdated tasks would run.",
+            hint="Remove it, and send the tasks with `expires`.",
+            id="leasequeue.E508",
+        )
+    if features := features - _TTL_OPTIONS:
         yield Warning(
             f"These options of the queue {name!r} are not honoured: {', '.join(sorted(features))}.",
-            hint="Queues have no limits. Send tasks with `expires`, and find failed jobs in the "
-            "admin instead of a dead letter queue.",
-            id="leasequeue.W508",
+            hint="Queues have no limits. Find failed jobs in the admin instead of a dead "
+            "letter queue.",
+            id="leasequeue.W504",
         )
 
 

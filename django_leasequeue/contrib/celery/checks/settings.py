@@ -30,20 +30,22 @@ _WORKER_SETTING_RISKS = {
 
 
 def check_broker(app: Celery, owner: str = "The Celery app") -> Iterator[CheckMessage]:
-    """Warn if the app sends its tasks to another broker."""
+    """Report an app that sends its tasks to another broker."""
     # Only the scheme is shown, because the URL may contain a password.
     url = app.conf.broker_write_url or "amqp://"
     urls = url.split(";") if isinstance(url, str) else url
     schemes = {url.partition("://")[0] if "://" in url else "amqp" for url in urls}
     if "://" not in urls[0] and app.conf.broker_transport:
         schemes = {str(app.conf.broker_transport)}
-    if (others := schemes - {"leasequeue"}) and not app.conf.task_always_eager:
-        yield Warning(
+    # Test settings choose memory:// so that no worker sees the tasks.
+    others = schemes - {"leasequeue", "memory"}
+    if others and not app.conf.task_always_eager:
+        yield Error(
             f"{owner} sends its tasks to {', '.join(sorted(others))}, where "
             "'manage.py runjobs' doesn't see them.",
             hint='Set CELERY_BROKER_URL = "leasequeue://". An environment variable of this name '
             "takes precedence, and so do Celery(broker=...) and broker_write_url.",
-            id="leasequeue.W502",
+            id="leasequeue.E502",
         )
 
 
@@ -60,10 +62,10 @@ def check_other_apps(app: Celery) -> Iterator[CheckMessage]:
         owner = f"The second Celery app {other.main!r}, which has the task {name!r},"
         yield from check_broker(other, owner)
         if (other.backend_cls or other.conf.result_backend or backend) != backend:
-            yield Warning(
+            yield Error(
                 f"{owner} reads results from a backend that workers don't write to.",
                 hint="Give it the result backend of LEASEQUEUE['CELERY_APP'].",
-                id="leasequeue.W519",
+                id="leasequeue.E519",
             )
 
 

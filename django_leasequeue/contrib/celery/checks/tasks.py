@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery, Task, signals
 from celery.utils.dispatch import Signal
 from celery.utils.imports import symbol_by_name
-from django.core.checks import CheckMessage, Warning
+from django.core.checks import CheckMessage, Error, Warning
 
 SENT_SIGNALS = frozenset(
     {
@@ -50,11 +50,11 @@ _SIGNAL_HINTS = {
 
 
 def check_tasks(app: Celery) -> Iterator[CheckMessage]:
-    """Warn about the attributes of each task that are not honoured."""
+    """Report the attributes of each task that are not honoured."""
     for name, task in sorted(app.tasks.items()):
         for problem, hint in _iter_task_problems(task):
             message = f"The Celery task {name!r} {problem}."
-            yield Warning(message, hint=hint, id="leasequeue.W511")
+            yield Error(message, hint=hint, id="leasequeue.E511")
 
 
 def _iter_task_problems(task: Task) -> Iterator[tuple[str, str]]:

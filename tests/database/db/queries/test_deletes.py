@@ -165,11 +165,11 @@ def test_foreign_key_unknown_to_django_keeps_row(settings):
 @pytest.mark.parametrize(
     ("on_delete", "ids"),
     [
-        (models.CASCADE, ["leasequeue.W305"]),
-        (getattr(models, "DB_CASCADE", models.CASCADE), ["leasequeue.W305"]),
+        (models.CASCADE, ["leasequeue.E305"]),
+        (getattr(models, "DB_CASCADE", models.CASCADE), ["leasequeue.E305"]),
         (models.SET_NULL, []),
     ],
 )
-def test_w305_cascading_foreign_key_is_reported(on_delete, ids):
+def test_e305_cascading_foreign_key_is_reported(on_delete, ids):
     with model_with_job_fk(on_delete, null=True):
         assert [message.id for message in check_cascading_foreign_keys()] == ids

@@ -358,15 +358,23 @@ def test_migration_check_tolerates_unreachable_database(monkeypatch, caplog):
     assert "Waiting for the database" in caplog.text
 
 
-def test_database_error_in_system_checks_does_not_prevent_start(monkeypatch, caplog):
-    def refuse(*args, **kwargs):
-        raise OperationalError("connection refused")
+def test_database_error_in_system_checks_does_not_prevent_start(
+    monkeypatch, settings, caplog
+):
+    def refuse(*args, tags, run_checks=checks.run_checks, **kwargs):
+        if not tags:
+            raise OperationalError("connection refused")
+        return run_checks(*args, tags=tags, **kwargs)
 
     monkeypatch.setattr(checks, "run_checks", refuse)
     job = tasks.add.dispatch(1, 1).job
     call_command("runjobs", "--in-process", "--drain", skip_checks=False)
     assert row(job)["status"] == Status.SUCCEEDED
     assert "Some system checks were skipped" in caplog.text
+    # The queue's own checks need no database, so their errors still count.
+    settings.TENANT_APPS = ["django_leasequeue"]
+    with pytest.raises(CommandError, match="E306"):
+        call_command("runjobs", "--in-process", "--drain", skip_checks=False)
 
 
 # --- Draining
@@ -762,13 +770,14 @@ def test_works_alongside_django_extensions(drain, tmp_path):
     commands.mkdir(parents=True)
     for folder in (commands, commands.parent, commands.parent.parent):
         (folder / "__init__.py").touch()
-    (commands / "runjobs.py").write_text("raise SystemExit('not this one')\n")
+    (commands / "runjobs.py").write_text("raise ValueError('not this one')\n")
     (commands / "runours.py").write_text(
         "from django_leasequeue.management.commands.runjobs import Command\n"
     )
     (tmp_path / "shadowed.py").write_text(
         "from tests.settings import *\n"
         "INSTALLED_APPS = ['django_extensions', *INSTALLED_APPS]\n"
+        "SILENCED_SYSTEM_CHECKS += ['leasequeue.E301']\n"
     )
     job = tasks.add.dispatch(1, 1).job
     env = {**env_with_pythonpath(tmp_path), "DJANGO_SETTINGS_MODULE": "shadowed"}

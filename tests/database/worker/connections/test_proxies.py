@@ -85,7 +85,7 @@ def test_w120_and_startup_name_the_setting(proxy, settings, caplog, mode):
     ids = [message.id for message in messages if "POOL_MODE" in message.hint]
     assert ids == ([] if mode == "session" else ["leasequeue.W120"])
     with caplog.at_level("INFO"):
-        runjobs._inspect_server("default")
+        runjobs._report_unknown_proxy("default")
     assert ("POOL_MODE" in caplog.text) is (mode is None)
 
 
