@@ -19,7 +19,7 @@ import math
 import operator
 import sys
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, MappingView, Sequence, Set
 from contextlib import suppress
 from dataclasses import is_dataclass
 from decimal import Decimal
@@ -33,6 +33,7 @@ from uuid import UUID
 
 from django.db.models import Manager, Model, QuerySet
 from django.http import HttpRequest
+from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
@@ -256,11 +257,11 @@ def _convert_library_value(value: Any, library_class: str | None) -> Any:
         if library_class and value.dtype.kind in _PLAIN_NUMPY_KINDS:
             return value.tolist()
     except Exception as error:
+        method = "model_dump" if library_class == _PYDANTIC_MODEL else "tolist"
         # The texts of a model's errors and warnings may quote a secret field.
         raise TypeError(
             f"result has a value of type {type(value).__name__} whose conversion raised "
-            f"{type(error).__name__}. To see the error, {get_conversion_hint(type(value))} "
-            "in the task."
+            f"{type(error).__name__}. To see the error, call its {method}() in the task."
         ) from None
     return value
 
@@ -587,14 +588,17 @@ def describe_type(value_type: type) -> str:
 
 # Hints on what to pass instead of a type that JSON doesn't support. The first matching
 # class wins. Only the type is inspected, because reading the value could have side
-# effects, such as the query of a lazy request.user.
+# effects, such as the query of a lazy request.user. A hint names an expression only if
+# that keeps the data: dict() puts a QueryDict's values in lists, and model_dump() masks secrets.
+_ONLY_NEEDED_VALUES = "use only the values that the task needs"
 _CONVERSION_HINTS = (
     (Enum, "use its .value"),
     (Promise, "use str(value)"),
     (LazyObject, "use the id of the underlying object, and fetch it in the task"),
     (Model, "use its primary key, and fetch it in the task"),
     ((QuerySet, Manager), "use a list of primary keys"),
-    (HttpRequest, "use only the values that the task needs"),
+    (HttpRequest, _ONLY_NEEDED_VALUES),
+    (MultiValueDict, f"use a form's cleaned_data, or {_ONLY_NEEDED_VALUES}"),
     (UUID, "use str(value)"),
     (Decimal, "use str(value)"),
     (PurePath, "use str(value)"),
@@ -602,19 +606,20 @@ _CONVERSION_HINTS = (
     (datetime.timedelta, "use value.total_seconds()"),
     ((bytes, bytearray, memoryview), "use a string, for example value.hex()"),
     (tuple, "use list(value); JSON has no tuples, so it would arrive as a list"),
-    ((set, frozenset, Set), "use sorted(value)"),
-    (BaseException, "use str(value), or raise it"),
+    ((set, frozenset), "use sorted(value)"),
+    ((MappingView, Set), "use list(value)"),
+    (BaseException, f"raise it, or {_ONLY_NEEDED_VALUES}"),
     (str, "use a plain str; JSON would not preserve its type"),
     (int, "use int(value); JSON would not preserve its type"),
     (float, "use float(value); JSON would not preserve its type"),
-    (list, "use list(value); JSON would not preserve its type"),
-    (dict, "use dict(value); JSON would not preserve its type"),
+    (list, "use a plain list of the items that the task needs"),
+    (dict, "use a plain dict of the items that the task needs"),
 )
 
 _LIBRARY_HINTS = {
-    _NUMPY_SCALAR: "use value.item()",
-    _NUMPY_ARRAY: "use value.tolist()",
-    _PYDANTIC_MODEL: 'use value.model_dump(mode="json")',
+    _NUMPY_SCALAR: "use value.item() if it is a number, a boolean or a string",
+    _NUMPY_ARRAY: "use value.tolist() if it holds numbers, booleans or strings",
+    _PYDANTIC_MODEL: "use a plain dict of the fields that the task needs",
 }
 
 _DEFAULT_CONVERSION_HINT = (

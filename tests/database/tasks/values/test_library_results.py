@@ -60,7 +60,7 @@ def test_computed_field_runs_as_user_code():
     [
         (numpy.float64(0.5), "value.item()"),
         (numpy.ones(2), "value.tolist()"),
-        (Reply(text="yes"), 'value.model_dump(mode="json")'),
+        (Reply(text="yes"), "a plain dict of the fields"),
     ],
 )
 def test_step_and_dispatch_name_the_conversion(value, conversion):

@@ -150,7 +150,7 @@ def test_errors_and_warnings_of_a_model_do_not_quote_its_fields(recwarn):
     assert try_dump_result(Broken(title="hunter22"), 1_000) == (
         None,
         "result has a value of type Broken whose conversion raised PydanticSerializationError. "
-        'To see the error, use value.model_dump(mode="json") in the task.',
+        "To see the error, call its model_dump() in the task.",
     )
     text, _ = try_dump_result(Summary.model_construct(scores="hunter22"), 1_000)
     assert load(text)["scores"] == "hunter22"
@@ -161,17 +161,18 @@ def test_errors_and_warnings_of_a_model_do_not_quote_its_fields(recwarn):
 @pytest.mark.parametrize(
     "value, hint",
     [
-        (numpy.float64(0.5), "float64: use value.item()."),
-        (numpy.int64(1), "int64: use value.item()."),
-        (numpy.str_("a"), "str_: use value.item()."),
-        (numpy.ones(2), "ndarray: use value.tolist()."),
-        (Summary(), 'Summary: use value.model_dump(mode="json").'),
+        (numpy.float64(0.5), "float64: use value.item() if it is a number"),
+        (numpy.int64(1), "int64: use value.item() if it is a number"),
+        (numpy.str_("a"), "str_: use value.item() if it is a number"),
+        (numpy.ones(2), "ndarray: use value.tolist() if it holds numbers"),
+        # model_dump() would replace a SecretStr with asterisks.
+        (Summary(), "Summary: use a plain dict of the fields that the task needs."),
     ],
 )
 def test_error_for_an_argument_names_the_conversion(value, hint, typed):
     with pytest.raises(TypeError) as raised:
         dump([value], label="args", max_bytes=1_000, typed=typed)
-    assert str(raised.value) == f"args[0] is of type {hint}"
+    assert str(raised.value).startswith(f"args[0] is of type {hint}")
 
 
 def test_neither_library_is_imported():
