@@ -143,6 +143,11 @@ def format_scalar(value: Any) -> str | None:
     return None if scalar is None else scalar.format(value)
 
 
+def parse_scalar(cls: type, text: str) -> Any:
+    """Return the value of one of SCALAR_CLASSES for a string from format_scalar()."""
+    return _SCALAR_TYPES[cls].parse(text)
+
+
 _NAME_PATTERN = r"[A-Za-z_][A-Za-z0-9_.]*+"
 
 

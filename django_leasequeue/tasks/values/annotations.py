@@ -8,10 +8,11 @@ enum is stored as its value, and arrives as that.
 
 Results are stored as earlier releases store them, with tuples as lists and members of
 str and int enums as their values, because processes of those releases still read them.
-They are rebuilt from the return annotation alone.
+They are rebuilt from the return annotation alone, and so are the keys of their dicts.
 """
 
 import inspect
+import json
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -96,8 +97,9 @@ class TaskAnnotations:
         return _convert(value, self._get_choices("return"), _mark_result)
 
     def rebuild_result(self, value: Any) -> Any:
-        """Return a stored result with the tuples and enum members of the return annotation."""
-        return _convert(value, self._get_choices("return"), _rebuild_result)
+        """Return a stored result with the tuples, enum members and keys of the return annotation."""
+        choices = self._get_choices("return")
+        return _convert(value, choices, _rebuild_result, parse_keys=True)
 
     def get_parameter_choices(self, name: str) -> list[Choice]:
         """Return the alternatives of a parameter's annotation. An unknown one has `object`."""
@@ -141,7 +143,7 @@ class TaskAnnotations:
             )
             choices = list(_iter_choices(annotation, self._namespace))
             # Without choices, the value isn't traversed at all.
-            is_needed = _names_tuple_or_enum(choices)
+            is_needed = _needs_conversion(choices)
             self._choices_by_name[name] = choices if is_needed else []
         return self._choices_by_name[name]
 
@@ -179,7 +181,11 @@ def find_annotated_value(value: Any) -> AnnotatedValue | None:
 
 
 def _convert(
-    value: Any, choices: list[Choice], converter: _Converter, depth: int = 0
+    value: Any,
+    choices: list[Choice],
+    converter: _Converter,
+    depth: int = 0,
+    parse_keys: bool = False,
 ) -> Any:
     """Apply the converter to a value and its items, as deep as the annotation describes them."""
     # A recursive type alias describes a circular value to any depth.
@@ -195,10 +201,12 @@ def _convert(
                 for found in _iter_item_choices(choice, key)
                 if found not in item_choices
             ]
-        return _convert(item, item_choices, converter, depth + 1)
+        return _convert(item, item_choices, converter, depth + 1, parse_keys)
 
-    classes = list(dict.fromkeys(choice.cls for choice in choices))
-    return converter(_map_items(value, convert_item), classes)
+    value = _map_items(value, convert_item)
+    if parse_keys and type(value) is dict:
+        value = _rebuild_keys(value, choices)
+    return converter(value, list(dict.fromkeys(choice.cls for choice in choices)))
 
 
 def _map_items(value: Any, function: Callable[[Any, Any], Any]) -> Any:
@@ -275,6 +283,38 @@ def _rebuild_result(value: Any, classes: list[type]) -> Any:
                 candidates.append(_build(cls, value))
     # If several classes fit, the row doesn't tell which of them the task returned.
     return candidates[0] if len(candidates) == 1 else value
+
+
+def _rebuild_keys(stored: dict[str, Any], choices: list[Choice]) -> dict[Any, Any]:
+    """Return a copy of a result's dict, whose keys have the types that the annotation names."""
+    classes = {cls for choice in choices for cls in _get_key_classes(choice)}
+    # With `dict[int | str, int]`, a string may be what the task returned.
+    if any(cls in str.__mro__ for cls in classes):
+        return stored
+    rebuilt = {_rebuild_key(text, classes): item for text, item in stored.items()}
+    # "1" and "1.0" are equal as numbers.
+    return rebuilt if len(rebuilt) == len(stored) else stored
+
+
+def _rebuild_key(text: str, classes: set[type]) -> Any:
+    keys_by_type = {}
+    for cls in classes:
+        with suppress(TypeError, ValueError, ArithmeticError):
+            key = _parse_key(cls, text)
+            keys_by_type[type(key)] = key
+    return keys_by_type.popitem()[1] if len(keys_by_type) == 1 else text
+
+
+def _parse_key(cls: type, text: str) -> Any:
+    """Return the key of this class that is stored as `text`, or raise an error."""
+    if cls in typed_json.SCALAR_CLASSES:
+        return typed_json.parse_scalar(cls, text)
+    if is_str_or_int_enum(cls):
+        return cls(text if issubclass(cls, str) else int(text))
+    key = json.loads(text)
+    if type(key) is not cls and (type(key), cls) != (int, float):
+        raise TypeError("The key has another type.")
+    return key
 
 
 def _get_abcs(value: Any) -> tuple[type, ...]:
@@ -373,12 +413,21 @@ def _iter_item_choices(choice: Choice, key: Any) -> Iterator[Choice]:
         yield from _iter_choices(arguments[-1], namespace)
 
 
-def _names_tuple_or_enum(choices: list[Choice]) -> bool:
-    """Return whether an annotation names a tuple or an enum at any depth."""
+def _get_key_classes(choice: Choice) -> set[type]:
+    """Return the classes that an alternative allows as a dict's keys, if it allows a dict."""
+    if choice.cls is not object and not issubclass(choice.cls, Mapping):
+        return set()
+    if not choice.arguments or typing.is_typeddict(choice.cls):
+        return {str}
+    return {key.cls for key in _iter_choices(choice.arguments[0], choice.namespace)}
+
+
+def _needs_conversion(choices: list[Choice]) -> bool:
+    """Return whether an annotation names a tuple, an enum or keys other than strings, at any depth."""
     stack, seen = list(choices), set()
     while stack:
-        cls, arguments, namespace, _ = stack.pop()
-        if issubclass(cls, tuple | Enum):
+        cls, arguments, namespace, _ = choice = stack.pop()
+        if issubclass(cls, tuple | Enum) or _get_key_classes(choice) - {str, object}:
             return True
         if (key := (cls, repr(arguments))) in seen:  # A type alias may be recursive.
             continue

@@ -48,7 +48,7 @@ def test_annotated_enum_is_stored_under_an_integer_key():
 
     ended = []
     run(work, on_success=ended.append)
-    assert (ended[0].result, ended[0].problem) == ({"7": Size.LARGE}, None)
+    assert (ended[0].result, ended[0].problem) == ({7: Size.LARGE}, None)
 
 
 @pytest.mark.parametrize("keys", [(0.1, "0.1"), ("0.1", 0.1), (0.1, Decimal("0.1"))])

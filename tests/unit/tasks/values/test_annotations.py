@@ -3,13 +3,14 @@
 import enum
 import functools
 import sys
-from collections import namedtuple
+from collections import Counter, namedtuple
 from collections.abc import Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from inspect import Parameter
 from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
 from unittest.mock import patch
+from uuid import UUID
 
 import pytest
 
@@ -21,7 +22,7 @@ from django_leasequeue.tasks.values.arguments import (
     rebuild_result,
 )
 from django_leasequeue.typed_json import MAX_NESTING_DEPTH
-from tests.support.typed_values import ID, Color, Point, Size
+from tests.support.typed_values import ID, SCALARS, Color, Point, Size
 
 Access = enum.Flag("Access", "READ WRITE")
 Planet = enum.Enum("Planet", {"EARTH": (6, 0), "MARS": "EARTH ", "PLUTO": Decimal(1)})
@@ -259,4 +260,46 @@ def test_result_that_earlier_releases_accept_is_stored_as_before():
     ids=str,
 )
 def test_result_that_is_not_named_is_not_rebuilt(annotation, value, expected):
+    assert repr(receive_result(task_with(annotation), value)) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    "annotation, value",
+    [
+        (dict[int, int], {7: 2, -1: 0}),
+        (dict[float, int], {1.5: 2, 3: 4}),
+        (dict[bool | None, int], {True: 1, None: 2}),
+        (dict[int | UUID, int], {7: 1, ID: 2}),
+        (dict[Color, Size], {Color.RED: Size.SMALL}),
+        (dict[Level, int], {Level.HIGH: 1}),
+        (Mapping[Literal[1, 2], int] | None, {1: 1}),
+        (list[dict[str, dict[int, tuple[int]]]], [{"7": {7: (7,)}}]),
+        *(
+            (dict[type(key), int], {key: 1})
+            for key in SCALARS
+            if str(key) != "sNaN"  # It has no hash.
+        ),
+    ],
+    ids=str,
+)
+def test_keys_of_a_result_come_back_as_annotated(annotation, value):
+    assert repr(receive_result(task_with(annotation), value)) == repr(value)
+
+
+@pytest.mark.parametrize(
+    "annotation, value, expected",
+    [
+        (Counter[int], Counter([7, 7]), {7: 2}),
+        (dict, {7: 2}, {"7": 2}),
+        (dict[int | str, int], {"7": 2}, {"7": 2}),
+        (dict[int, int] | dict[str, int], {"7": 2}, {"7": 2}),
+        (dict[Level | Rank, int], {Rank.FIRST: 2}, {"1": 2}),
+        (dict[int, int] | Order, {"7": 2}, {"7": 2}),
+        (dict[int, int], {"total": 9, "007": 1, 7: 2}, {"total": 9, "007": 1, 7: 2}),
+        (dict[float, int], {"1": 1, "1.0": 2}, {"1": 1, "1.0": 2}),
+        ("dict[Missing, int]", {"7": 2}, {"7": 2}),
+    ],
+    ids=str,
+)
+def test_key_stays_a_string_unless_the_annotation_is_clear(annotation, value, expected):
     assert repr(receive_result(task_with(annotation), value)) == repr(expected)
