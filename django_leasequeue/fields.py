@@ -199,7 +199,7 @@ class JSONTextField(_AnyTextField):
     def to_python(self, value: Any) -> Any:
         if isinstance(value, dict) and value.keys() == {_FIXTURE_KEY}:
             return decode_json_column(value[_FIXTURE_KEY])
-        if isinstance(value, str) and _is_called_by_xml_serializer():
+        if isinstance(value, str) and is_called_by_xml_serializer():
             return decode_json_column(value)
         return value
 
@@ -215,7 +215,7 @@ class JSONTextField(_AnyTextField):
         # dumpdata calls this method, and loaddata passes the result to to_python().
         # Every format except XML can represent JSON values directly.
         value = getattr(obj, self.attname)
-        if _is_called_by_xml_serializer():
+        if is_called_by_xml_serializer():
             return self.get_prep_value(value)
         if typed_json.has_typed_values(value):
             return {_FIXTURE_KEY: self.get_prep_value(value)}
@@ -223,7 +223,7 @@ class JSONTextField(_AnyTextField):
         return str(value) if isinstance(value, BrokenJSON) else value
 
 
-def _is_called_by_xml_serializer() -> bool:
+def is_called_by_xml_serializer() -> bool:
     """Return whether Django's XML serializer called the field method that calls this function.
 
     The XML serializer only handles strings, so JSON values must be encoded and decoded

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.utils.module_loading import import_string
 
+from django_leasequeue.exceptions import ResultNotStored
 from django_leasequeue.utils import user_code
 from django_leasequeue.utils.user_code import convert_exit_to_import_error
 
@@ -35,7 +36,7 @@ class EndedRun:
     #: The attempt number of this run, starting at 1.
     attempt: int
     worker: str
-    #: The task's return value as wait() returns it, or None if it wasn't stored.
+    #: The task's return value as wait() returns it. Raises ResultNotStored if it wasn't stored.
     result: Any = None
     #: Why the return value wasn't stored, or None.
     problem: str | None = None
@@ -44,6 +45,21 @@ class EndedRun:
     error: dict[str, Any] | None = None
     #: The delay between the end of this run and the next attempt, or None if there is no retry.
     retry_in: timedelta | None = None
+
+
+class EndedRunWithoutResult(EndedRun):
+    """The EndedRun of a job whose return value wasn't stored."""
+
+    @property
+    def result(self) -> Any:
+        raise ResultNotStored(self.job_id, self.problem or "")
+
+    @result.setter
+    def result(self, value: None) -> None:
+        """Ignore the default that __init__() assigns."""
+
+    def __repr__(self) -> str:
+        return f"<EndedRun of job {self.job_id}, without a result: {self.problem}>"
 
 
 BeforeOutcome = Callable[[Any, EndedRun | None], Callable[[], object] | None]

@@ -8,6 +8,7 @@ from typing import Any
 from django.utils.html import escape
 
 from django_leasequeue.admin.base import AnnotatedJob
+from django_leasequeue.exceptions import ResultNotStored
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
@@ -28,6 +29,7 @@ SENSITIVE_JOB_FIELDS = (
     "result",
     "trace_context",
 )
+_NOT_STORED_PLACEHOLDER = "[not stored]"
 _SENSITIVE_ERROR_KEYS = ("message", "traceback", "log")
 # Fields that URL parameters may not filter on. Such a filter would let users guess
 # values that they aren't allowed to see.
@@ -45,6 +47,10 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     or the placeholders would overwrite the real values.
     """
     job.user_can_view_data = can_view_data
+    try:
+        job.result  # noqa: B018
+    except ResultNotStored:
+        job.result = _NOT_STORED_PLACEHOLDER  # The timeline gives the reason.
     if can_view_data:
         job.meta = registry.get_redacted_meta(job)
         _redact(job, (*SENSITIVE_JOB_FIELDS, "progress"))

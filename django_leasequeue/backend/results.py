@@ -23,11 +23,10 @@ from django_leasequeue.backend.task import (
     copy_task,
     get_recorded_backend,
 )
-from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
+from django_leasequeue.exceptions import JobCancelled, JobWasCancelled, ResultNotStored
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs
-from django_leasequeue.jobs.wait import get_result_warning
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.private_api.task_results import (
     RETURN_VALUE_FIELD_NAME,
@@ -38,7 +37,6 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.tracebacks import get_class_path
 from django_leasequeue.tasks.values import serialization
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 RESULT_STATUS_BY_JOB_STATUS = {
     Status.PENDING: TaskResultStatus.READY,
@@ -84,13 +82,14 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
     """
 
     job_identity: dict[str, Any]
-    _result_warning = ""
+    # Why the return value wasn't stored, or None.
+    _problem: str | None = None
 
     @property
     def return_value(self) -> Any:
-        """The task's return value. One that wasn't stored is None, with a warning."""
-        if self._result_warning:
-            warn_at_caller(self._result_warning)
+        """The task's return value. Raise ResultNotStored if it wasn't stored."""
+        if self._problem is not None:
+            raise ResultNotStored(int(self.id), self._problem)
         return super().return_value
 
     # Load a field on first access. The fields use __slots__, so Python calls
@@ -115,12 +114,12 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
 
     def __getstate__(self) -> list[Any]:
         values = [getattr(self, field.name) for field in fields(self)]
-        return [*values, getattr(self, "job_identity", {})]
+        return [*values, getattr(self, "job_identity", {}), self._problem]
 
     def __setstate__(self, state: list[Any]) -> None:
-        names = [field.name for field in fields(self)]
-        # Pickles from earlier releases don't include job_identity.
-        _set_fields(self, dict(zip([*names, "job_identity"], state, strict=False)))
+        # Pickles from earlier releases lack the last values.
+        names = [*(field.name for field in fields(self)), "job_identity", "_problem"]
+        _set_fields(self, dict(zip(names, state, strict=False)))
 
     def refresh(self) -> None:
         """Reload the result. Raise TaskResultDoesNotExist if another job has reused its id."""
@@ -135,7 +134,7 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
         if not identity.items() <= getattr(current, "job_identity", identity).items():
             raise TaskResultDoesNotExist(self.id)
         _set_fields(self, {name: getattr(current, name) for name in _REFRESHED_FIELDS})
-        _set_fields(self, {"_result_warning": getattr(current, "_result_warning", "")})
+        _set_fields(self, {"_problem": getattr(current, "_problem", None)})
 
 
 def result_from_job(job: Any, alias: str) -> JobResult:
@@ -144,6 +143,10 @@ def result_from_job(job: Any, alias: str) -> JobResult:
     # refresh() asks the result's backend, which must read the same database.
     if recorded and _get_database(recorded) == _get_database(alias):
         alias = recorded
+    try:
+        value, problem = job.result, None
+    except ResultNotStored as error:
+        value, problem = None, error.reason
     result: JobResult = object.__new__(JobResult)
     _set_fields(
         result,
@@ -158,8 +161,8 @@ def result_from_job(job: Any, alias: str) -> JobResult:
             "errors": _build_task_errors(
                 job.errors, job.pk, _get_cancelled_outcome(job)
             ),
-            RETURN_VALUE_FIELD_NAME: job.result,
-            "_result_warning": get_result_warning(job),
+            RETURN_VALUE_FIELD_NAME: value,
+            "_problem": problem,
             **_get_timestamps_and_workers(job),
         },
     )
@@ -222,6 +225,8 @@ def result_from_claimed_job(
         {"task": task, "id": str(job.id), "status": status, "backend": task.backend},
     )
     _set_fields(result, {"job_identity": {"pk": job.id, "nonce": job.nonce}})
+    if isinstance(outcome, Succeeded):
+        _set_fields(result, {"_problem": outcome.problem})
     result.__dict__["_unread"] = [
         (
             _FIELDS_FROM_DATABASE,

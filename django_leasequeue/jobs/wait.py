@@ -21,6 +21,7 @@ from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,
     JobWasCancelled,
+    ResultNotStored,
     WaitInTransaction,
     WaitTimeout,
 )
@@ -32,7 +33,6 @@ from django_leasequeue.private_api.querysets import is_sliced
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.arguments import rebuild_result
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -157,24 +157,22 @@ def _any_unfinished(
 
 
 def get_result_or_raise(job: Job) -> Any:
-    """Return the result of a finished job, or raise JobFailed or JobWasCancelled."""
+    """Return the result of a finished job, or raise a subclass of NoResult."""
     if job.status == Status.CANCELLED:
         raise JobWasCancelled(job.pk, events.get_cancel_reason(job.events) or "")
     if job.status == Status.FAILED:
         raise _build_job_failed_error(job)
     if job.result is None:
-        if warning := get_result_warning(job):
-            warn_at_caller(warning)
         return None
     return rebuild_result(registry.find(job.task), job.result)
 
 
-def get_result_warning(job: Job) -> str:
-    """Return the warning for a reader of a result that wasn't stored, or else ""."""
-    if job.status != Status.SUCCEEDED or job.result is not None:
-        return ""
-    reason = events.get_result_not_stored_reason(job.events, job.round)
-    return reason and f"The return value of {job.task} could not be stored: {reason}"
+def check_result_stored(job: Job) -> None:
+    """Raise ResultNotStored if the job has succeeded, but its return value was dropped."""
+    if job.status != Status.SUCCEEDED or not job.events:
+        return
+    if reason := events.get_result_not_stored_reason(job.events, job.round):
+        raise ResultNotStored(job.pk, reason)
 
 
 def build_timeout_error(

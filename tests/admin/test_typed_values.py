@@ -40,6 +40,15 @@ def test_job_is_shown_and_found(admin_client, paint):
         assert list(search_results(admin_client, term)) == [job], term
 
 
+def test_job_whose_result_was_not_stored_is_shown(admin_client):
+    with temporary_task(lambda: {7}, name="tests.lost") as task:
+        job = task.dispatch().job
+        run_jobs()
+        html = get_job_page(admin_client, job)
+        assert task.name in page(admin_client, JOBS)
+    assert "[not stored]" in html and "of type set" in html
+
+
 def test_redact_function_may_return_typed_values(admin_client):
     with temporary_task(
         lambda id, price: None,

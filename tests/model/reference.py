@@ -965,6 +965,8 @@ class Model:
         [status] = self.wait([job]) or ["removed"]
         if status != "succeeded":
             raise ExpectedError(RESULT_ERRORS_BY_STATUS[status])
+        if self.jobs[job].result is None:
+            raise ExpectedError("ResultNotStored")
         return self.jobs[job].result
 
     def wait(self, jobs):

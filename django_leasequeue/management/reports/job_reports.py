@@ -43,6 +43,7 @@ from django_leasequeue.management.job_selection import (
     warn_about_misspelt_filters,
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
+from django_leasequeue.models.result_field import reading_result_column
 from django_leasequeue.queues.queue_pauses import PausedQueues
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status, StepKind
@@ -354,9 +355,10 @@ def show_job(context: CommandContext) -> str | None:
     if job is None:
         return f"There is no job {pk} in database {context.database!r}."
     hide_attached_key(job)
-    columns = {
-        field.name: getattr(job, field.attname) for field in _get_ordered_fields()
-    }
+    with reading_result_column():
+        columns = {
+            field.name: getattr(job, field.attname) for field in _get_ordered_fields()
+        }
     columns["run_at"] = job.due_at
     columns["meta"] = registry.get_redacted_meta(job)
     steps = _fetch_steps(job)

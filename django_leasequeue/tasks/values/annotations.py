@@ -97,7 +97,7 @@ class TaskAnnotations:
         return _convert(value, self._get_choices("return"), _mark_result)
 
     def rebuild_result(self, value: Any) -> Any:
-        """Return a stored result with the tuples, enum members and keys of the return annotation."""
+        """Return a stored result with the tuples, members and keys of the return annotation."""
         choices = self._get_choices("return")
         return _convert(value, choices, _rebuild_result, parse_keys=True)
 
@@ -423,7 +423,7 @@ def _get_key_classes(choice: Choice) -> set[type]:
 
 
 def _needs_conversion(choices: list[Choice]) -> bool:
-    """Return whether an annotation names a tuple, an enum or keys other than strings, at any depth."""
+    """Return whether an annotation names a tuple, an enum or non-string keys at any depth."""
     stack, seen = list(choices), set()
     while stack:
         cls, arguments, namespace, _ = choice = stack.pop()

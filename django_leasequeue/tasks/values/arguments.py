@@ -83,7 +83,7 @@ def may_have_annotated_values(args_text: str, kwargs_text: str) -> bool:
 
 
 def rebuild_result(task: TaskOptions | None, result: Any) -> Any:
-    """Return a stored result with the tuples, enum members and keys of the task's return annotation."""
+    """Return a stored result with the tuples, members and keys of the task's return annotation."""
     if result is None or task is None or task.framework_adapter is not None:
         return result
     return task.annotations.rebuild_result(result)

@@ -23,7 +23,12 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.dispatch import Signal
 
 from django_leasequeue import signals
-from django_leasequeue.hooks import Callback, EndedRun, import_callable
+from django_leasequeue.hooks import (
+    Callback,
+    EndedRun,
+    EndedRunWithoutResult,
+    import_callable,
+)
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job, Worker
@@ -422,7 +427,8 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
             fields = {"error": error, "retry_in": delay}
         case _:
             pass
-    return EndedRun(
+    cls = EndedRunWithoutResult if fields.get("problem") else EndedRun
+    return cls(
         job_id=job.id,
         task=job.task,
         queue=job.queue,

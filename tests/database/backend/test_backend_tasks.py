@@ -16,8 +16,11 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
+from django_leasequeue.backend.framework import task_finished
+from django_leasequeue.exceptions import ResultNotStored
 from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import claim
 from tests.support.tasks import django_tasks as tasks
 from tests.support.tasks_framework import (
@@ -283,12 +286,31 @@ def test_keys_of_arguments_become_strings():
     assert job.kwargs == {"one": [{"1.5": 4, "false": 5, "b": 6}]}
 
 
-def test_reading_an_unstored_return_value_warns():
+def test_reading_an_unstored_return_value_raises():
     result = tasks.answer.enqueue()
     Job.objects.settle([(claim()[0], Succeeded(None, "too large."))])
     result.refresh()
-    with pytest.warns(RuntimeWarning, match="too large"):
-        assert result.return_value is None
+    for read in (result, pickle.loads(pickle.dumps(result))):
+        assert read.status == "SUCCESSFUL"
+        with pytest.raises(ResultNotStored, match="too large"):
+            read.return_value  # noqa: B018
+
+
+def test_receiver_of_task_finished_gets_no_false_none(settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "MAX_RESULT_BYTES": 1}
+    finished = []
+
+    def receive(task_result, **kwargs):
+        finished.append(task_result)
+
+    tasks.answer.enqueue()
+    task_finished.connect(receive)
+    try:
+        run_jobs()
+    finally:
+        task_finished.disconnect(receive)
+    with pytest.raises(ResultNotStored, match="longer than"):
+        finished[0].return_value  # noqa: B018
 
 
 def test_enqueue_task_with_context():

@@ -52,8 +52,9 @@ def test_reading_unstored_result_raises(
         reader, _ = collect.using(after=after, even_if_failed=even_if_failed).dispatch()
         other, _ = add.using(after=after).dispatch(1, 2)
         run_jobs(raises=False)
-    with pytest.warns(RuntimeWarning, match=cause):
-        assert (job.wait(0), other.wait(0)) == (None, 3)
+    with pytest.raises(ResultNotStored, match=cause):
+        job.wait(0)
+    assert other.wait(0) == 3
     [error] = row(reader)["errors"]
     assert error["exception_class"] == "django_leasequeue.exceptions.ResultNotStored"
     assert error["message"].startswith(f"Job {job.pk} has succeeded")

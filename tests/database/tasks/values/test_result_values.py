@@ -9,7 +9,7 @@ from enum import Enum
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.exceptions import JobFailed, ResultNotStored
 from django_leasequeue.signals import job_settled
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import temporary_task
@@ -57,8 +57,8 @@ def test_colliding_keys_are_reported_to_callbacks_and_waiters(keys):
     job = run(lambda: dict.fromkeys(keys), on_success=ended.append)
     assert "both '0.1'" in ended[0].problem
     for wait in (job.wait, async_to_sync(job.await_result)):
-        with pytest.warns(RuntimeWarning, match="has two keys"):
-            assert wait(0) is None
+        with pytest.raises(ResultNotStored, match="has two keys"):
+            wait(0)
 
 
 def test_job_settled_gets_plain_json_and_callbacks_get_the_types():

@@ -9,7 +9,7 @@ from django.utils.functional import lazy
 from django.utils.translation import gettext_lazy
 
 from django_leasequeue.testing import run_jobs
-from tests.support.job_rows import temporary_task
+from tests.support.job_rows import row, temporary_task
 
 serializers = pytest.importorskip("rest_framework.serializers")
 relations = pytest.importorskip("rest_framework.relations")
@@ -104,5 +104,5 @@ def test_string_that_masks_its_text_is_not_stored(methods, caplog):
     )
     for value in (secret, {secret: 1}, lazy(lambda: secret, str)()):
         job, shown = run(lambda value=value: ReplySerializer({"text": value}).data)
-        assert job.result is None and "could not be stored" in caplog.text
+        assert row(job)["result"] is None and "could not be stored" in caplog.text
         assert SECRET not in shown + caplog.text
