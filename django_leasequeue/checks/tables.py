@@ -204,25 +204,37 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
     """Yield (id, task name, error message) for each sampled job with invalid arguments."""
     for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
         rows = jobs.filter(task__in=registry.get_names_and_aliases())
-        columns: Any = rows.values_list("pk", "task", "args", "kwargs")
-        for pk, task, args, kwargs in columns.iterator(chunk_size=100):
+        columns: Any = rows.values_list("pk", "task", "args", "kwargs", "trace_context")
+        for pk, task, args, kwargs, context in columns.iterator(chunk_size=100):
             if not isinstance(args, list) or not isinstance(kwargs, dict):
                 yield pk, task, "args must be a JSON list and kwargs a JSON object."
                 continue
             try:
                 options = registry.get(task)
                 options.bind(args, kwargs)
-                rebuild_arguments(options, args, kwargs)
+                rebuild_arguments(options, args, kwargs, context)
             except TypeError as error:
                 yield pk, task, str(error)
 
 
 def _iter_jobs_with_outdated_limits(using: str) -> Iterator[tuple[int, str, str]]:
-    columns = ("task", "queue", "args", "kwargs", *limits_to_column_values([]))
+    columns = (
+        "task",
+        "queue",
+        "args",
+        "kwargs",
+        "trace_context",
+        *limits_to_column_values([]),
+    )
     for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
         for job in jobs.only(*columns).iterator(chunk_size=100):
             try:
-                declared = get_declared_limits(job.task, job.args, job.kwargs) or []
+                declared = (
+                    get_declared_limits(
+                        job.task, job.args, job.kwargs, job.trace_context
+                    )
+                    or []
+                )
             except Exception:
                 continue  # The task's function has failed, so the limits are unknown.
             if has_outdated_limits(get_own_limits(job), declared, job.queue):

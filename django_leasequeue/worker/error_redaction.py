@@ -54,7 +54,8 @@ def get_redactor(job: ClaimedJob) -> Callable[[str], str]:
     if isinstance(args, list) and isinstance(kwargs, dict):
         # If this fails, the task wasn't called either.
         with suppress(Exception):
-            rebuilt = rebuild_arguments(registry.get(job.task), args, kwargs)
+            task = registry.get(job.task)
+            rebuilt = rebuild_arguments(task, args, kwargs, job.trace_context)
     redaction.add_arguments(job.secrets, args, kwargs, rebuilt)
     return job.secrets.remove_from
 

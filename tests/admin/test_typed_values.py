@@ -15,7 +15,7 @@ from tests.admin.schedules.test_schedule_admin import (
     schedule_url,
 )
 from tests.support.job_rows import row, temporary_task
-from tests.support.typed_values import ID, Color
+from tests.support.typed_values import ID, Action, Color, OldAction, deploy
 from tests.tasks import add
 
 
@@ -58,6 +58,24 @@ def test_redact_function_may_return_typed_values(admin_client):
         job = task.dispatch(ID, Decimal("1.10")).job
         html = unescape(get_job_page(admin_client, job))
     assert 'Decimal("1.10")' in html and str(ID) not in html
+
+
+def test_change_form_keeps_a_member_that_was_renumbered(admin_client):
+    with deploy(OldAction) as task:
+        job = task.dispatch(OldAction.ARCHIVE).job
+    with deploy(Action):
+        url = f"{JOBS}{job.pk}/modify/"
+        form = change_form_data(page(admin_client, url), kwargs='{"note": 1}')
+        admin_client.post(url, form)
+        assert run_jobs()[0].job.result == "<Action.ARCHIVE: 1>"
+    assert row(job)["kwargs"] == {"note": 1}
+
+
+def test_name_of_a_redacted_member_is_hidden(admin_client):
+    with deploy(Action, redact=["value"]) as task:
+        job = task.dispatch(Action.DELETE).job
+        html = get_job_page(admin_client, job)
+    assert "DELETE" not in html and "Action(2)" not in html
 
 
 def test_change_form_keeps_types(admin_client, paint):

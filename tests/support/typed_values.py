@@ -9,6 +9,8 @@ from zoneinfo import ZoneInfo
 
 from django.db import models
 
+from tests.support.job_rows import temporary_task
+
 BERLIN = ZoneInfo("Europe/Berlin")
 ID = UUID("8b1f3c52-7d0e-4a69-9c41-5e2f6a7b8c9d")
 # Compare these by repr(), which also shows a zone, a fold and an exponent.
@@ -52,3 +54,18 @@ class Size(enum.Enum):
 class Point(NamedTuple):
     x: Decimal
     color: "Color"
+
+
+# One class before and after a deploy that removes a member.
+OldAction = enum.Enum("Action", "WARN ARCHIVE DELETE")
+Action = enum.Enum("Action", "ARCHIVE DELETE")
+
+
+def deploy(annotation, **options):
+    """Register a task that takes a value with this annotation, and returns its repr()."""
+
+    def function(value, note=None):
+        return repr(value)
+
+    function.__annotations__ = {"value": annotation}
+    return temporary_task(function, name="tests.deployed", **options)

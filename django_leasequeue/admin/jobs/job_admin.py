@@ -1,6 +1,7 @@
 """JobAdmin, which combines the job list, the job page, the actions and the dashboard."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -68,6 +69,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.steps.reports import current_wait_expression
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.values.names import apply_names
 from django_leasequeue.utils import time_formats
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.followers import CancelledDependentJobs
@@ -359,6 +362,12 @@ class JobAdmin(
         """Return the job, or None if it doesn't exist. Hide any data that the user may not see."""
         job = super().get_object(request, object_id, from_field)
         if job is not None:
+            if task := registry.find(job.task):
+                # The change form must not offer a number that now means another member.
+                with suppress(TypeError):
+                    job.args, job.kwargs = apply_names(
+                        task, job.args, job.kwargs, job.trace_context
+                    )
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
             job_row.prefetch_pauses([job], job._state.db)
             job.admin_urls = AdminUrlBuilder(self.admin_site, request)

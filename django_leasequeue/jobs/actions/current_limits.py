@@ -16,7 +16,9 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
 
 
-def get_declared_limits(name: str, args: Any, kwargs: Any) -> list[Limit] | None:
+def get_declared_limits(
+    name: str, args: Any, kwargs: Any, trace_context: Any = None
+) -> list[Limit] | None:
     """Return a task's limits, or None if the task is unknown or rejects the arguments.
 
     The errors of a `concurrency` or `rate` function propagate.
@@ -25,7 +27,7 @@ def get_declared_limits(name: str, args: Any, kwargs: Any) -> list[Limit] | None
     if task is None or not isinstance(args, list) or not isinstance(kwargs, dict):
         return None
     try:
-        args, kwargs = rebuild_arguments(task, args, kwargs)
+        args, kwargs = rebuild_arguments(task, args, kwargs, trace_context)
         if not task.computed_limit_options:
             return task.get_limits_for_args(args, kwargs)
         task.bind(args, kwargs)

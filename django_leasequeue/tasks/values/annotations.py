@@ -4,7 +4,7 @@ Such an argument is stored as an AnnotatedValue, such as `Color("red")`. The nam
 row only chooses among the classes that the annotation names at that position, so a row
 can't cause an import. A list or a string is stored as it is, and arrives as it is,
 whatever its annotation says. Where the annotation names no enum, a member of a str or int
-enum is stored as its value, and arrives as that.
+enum is stored as its value, and arrives as that. See also names.py.
 
 Results are stored as earlier releases store them, with tuples as lists and members of
 str and int enums as their values, because processes of those releases still read them.
@@ -51,6 +51,8 @@ class _Unresolved(Enum):
 _ANYTHING = Choice(object)
 # Takes a value whose items are already converted, and the classes that its annotation names.
 _Converter = Callable[[Any, list[type]], Any]
+# Takes a value before its items are converted, and the alternatives of its annotation.
+_Preparer = Callable[[Any, list[Choice]], Any]
 
 
 class TaskAnnotations:
@@ -92,6 +94,31 @@ class TaskAnnotations:
         """Replace each AnnotatedValue that the annotations name with its tuple or enum member."""
         return self._convert_arguments(args, kwargs, _rebuild_argument)
 
+    def map_annotated_values(
+        self,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        function: Callable[[AnnotatedValue, type], AnnotatedValue],
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Replace each AnnotatedValue that the annotations name with `function(value, cls)`."""
+
+        def prepare(value: Any, choices: list[Choice]) -> Any:
+            if type(value) is not AnnotatedValue:
+                return value
+            cls = _find_class(value.type_name, _get_classes(choices))
+            return value if cls is None else function(value, cls)
+
+        return self._convert_arguments(args, kwargs, lambda value, _: value, prepare)
+
+    @cached_property
+    def has_numbered_parameters(self) -> bool:
+        """Whether an argument may hold a named tuple, or an enum member that is a number."""
+        return any(
+            _is_numbered(cls)
+            for name in self._signature.parameters
+            for cls, *_ in _iter_nested_choices(self._get_choices(name))
+        )
+
     def mark_result(self, value: Any) -> Any:
         """Replace the named enum members that JSON has no form for with AnnotatedValues."""
         return _convert(value, self._get_choices("return"), _mark_result)
@@ -99,7 +126,7 @@ class TaskAnnotations:
     def rebuild_result(self, value: Any) -> Any:
         """Return a stored result with the tuples, members and keys of the return annotation."""
         choices = self._get_choices("return")
-        return _convert(value, choices, _rebuild_result, parse_keys=True)
+        return _convert(value, choices, _rebuild_result, _rebuild_keys)
 
     def get_parameter_choices(self, name: str) -> list[Choice]:
         """Return the alternatives of a parameter's annotation. An unknown one has `object`."""
@@ -110,10 +137,15 @@ class TaskAnnotations:
         return [choice for choice in choices if choice.cls is not _Unresolved]
 
     def _convert_arguments(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], converter: _Converter
+        self,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        converter: _Converter,
+        prepare: _Preparer | None = None,
     ) -> tuple[list[Any], dict[str, Any]]:
         def convert(name: str | None, value: Any) -> Any:
-            return _convert(value, self._get_choices(name) if name else [], converter)
+            choices = self._get_choices(name) if name else []
+            return _convert(value, choices, converter, prepare)
 
         var_positional = self._names_by_kind.get(inspect.Parameter.VAR_POSITIONAL)
         var_keyword = self._names_by_kind.get(inspect.Parameter.VAR_KEYWORD)
@@ -143,7 +175,7 @@ class TaskAnnotations:
             )
             choices = list(_iter_choices(annotation, self._namespace))
             # Without choices, the value isn't traversed at all.
-            is_needed = _needs_conversion(choices)
+            is_needed = any(map(_needs_conversion, _iter_nested_choices(choices)))
             self._choices_by_name[name] = choices if is_needed else []
         return self._choices_by_name[name]
 
@@ -184,8 +216,8 @@ def _convert(
     value: Any,
     choices: list[Choice],
     converter: _Converter,
+    prepare: _Preparer | None = None,
     depth: int = 0,
-    parse_keys: bool = False,
 ) -> Any:
     """Apply the converter to a value and its items, as deep as the annotation describes them."""
     # A recursive type alias describes a circular value to any depth.
@@ -201,12 +233,15 @@ def _convert(
                 for found in _iter_item_choices(choice, key)
                 if found not in item_choices
             ]
-        return _convert(item, item_choices, converter, depth + 1, parse_keys)
+        return _convert(item, item_choices, converter, prepare, depth + 1)
 
-    value = _map_items(value, convert_item)
-    if parse_keys and type(value) is dict:
-        value = _rebuild_keys(value, choices)
-    return converter(value, list(dict.fromkeys(choice.cls for choice in choices)))
+    if prepare is not None:
+        value = prepare(value, choices)
+    return converter(_map_items(value, convert_item), _get_classes(choices))
+
+
+def _get_classes(choices: list[Choice]) -> list[type]:
+    return list(dict.fromkeys(choice.cls for choice in choices))
 
 
 def _map_items(value: Any, function: Callable[[Any, Any], Any]) -> Any:
@@ -285,8 +320,10 @@ def _rebuild_result(value: Any, classes: list[type]) -> Any:
     return candidates[0] if len(candidates) == 1 else value
 
 
-def _rebuild_keys(stored: dict[str, Any], choices: list[Choice]) -> dict[Any, Any]:
-    """Return a copy of a result's dict, whose keys have the types that the annotation names."""
+def _rebuild_keys(stored: Any, choices: list[Choice]) -> Any:
+    """Give the keys of a result's dict the types that the annotation names."""
+    if type(stored) is not dict:
+        return stored
     classes = {cls for choice in choices for cls in _get_key_classes(choice)}
     # With `dict[int | str, int]`, a string may be what the task returned.
     if any(cls in str.__mro__ for cls in classes):
@@ -299,7 +336,7 @@ def _rebuild_keys(stored: dict[str, Any], choices: list[Choice]) -> dict[Any, An
 def _rebuild_key(text: str, classes: set[type]) -> Any:
     keys_by_type = {}
     for cls in classes:
-        with suppress(TypeError, ValueError, ArithmeticError):
+        with suppress(TypeError, ValueError, ArithmeticError, RecursionError):
             key = _parse_key(cls, text)
             keys_by_type[type(key)] = key
     return keys_by_type.popitem()[1] if len(keys_by_type) == 1 else text
@@ -343,6 +380,12 @@ def _is_tuple_class(cls: type) -> bool:
     return cls is tuple or (
         issubclass(cls, tuple) and hasattr(cls, "_make") and not issubclass(cls, Enum)
     )
+
+
+def _is_numbered(cls: type) -> bool:
+    if issubclass(cls, Enum):
+        return any(type(member.value) is int for member in cls.__members__.values())
+    return cls is not tuple and _is_tuple_class(cls)
 
 
 def _get_type_name(cls: type) -> str:
@@ -422,13 +465,18 @@ def _get_key_classes(choice: Choice) -> set[type]:
     return {key.cls for key in _iter_choices(choice.arguments[0], choice.namespace)}
 
 
-def _needs_conversion(choices: list[Choice]) -> bool:
-    """Return whether an annotation names a tuple, an enum or non-string keys at any depth."""
+def _needs_conversion(choice: Choice) -> bool:
+    """Return whether an alternative is a tuple, an enum or a dict with non-string keys."""
+    has_other_keys = bool(_get_key_classes(choice) - {str, object})
+    return has_other_keys or issubclass(choice.cls, tuple | Enum)
+
+
+def _iter_nested_choices(choices: list[Choice]) -> Iterator[Choice]:
+    """Yield the alternatives of an annotation, and those in its brackets at any depth."""
     stack, seen = list(choices), set()
     while stack:
         cls, arguments, namespace, _ = choice = stack.pop()
-        if issubclass(cls, tuple | Enum) or _get_key_classes(choice) - {str, object}:
-            return True
+        yield choice
         if (key := (cls, repr(arguments))) in seen:  # A type alias may be recursive.
             continue
         seen.add(key)
@@ -437,7 +485,6 @@ def _needs_conversion(choices: list[Choice]) -> bool:
             namespace = _get_namespace(cls)
         for argument in arguments:
             stack += _iter_choices(argument, namespace)
-    return False
 
 
 def _get_field_annotations(cls: type) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from django_leasequeue.tasks.values.annotations import (
     TaskAnnotations,
     find_annotated_value,
 )
+from django_leasequeue.tasks.values.names import apply_names
 
 if TYPE_CHECKING:
     from django_leasequeue.tasks.options import TaskOptions
@@ -61,13 +62,17 @@ def with_received_arguments(
     return replace(recurrence, args=args, kwargs=kwargs)
 
 
-def rebuild_arguments(task: TaskOptions, args: Any, kwargs: Any) -> tuple[Any, Any]:
+def rebuild_arguments(
+    task: TaskOptions, args: Any, kwargs: Any, trace_context: Any = None
+) -> tuple[Any, Any]:
     """Return stored arguments as the task receives them, with their tuples and enum members.
 
-    Raise TypeError if the task's annotations no longer name one of them.
+    Pass the `trace_context` of a stored job, which may be older than the task's code.
+    Raise TypeError if the task's annotations no longer name one of the values.
     """
     if find_annotated_value([args, kwargs]) is None:
         return args, kwargs
+    args, kwargs = apply_names(task, args, kwargs, trace_context)
     args, kwargs = task.annotations.rebuild_arguments(args, kwargs)
     if unknown := find_annotated_value([args, kwargs]):
         raise TypeError(

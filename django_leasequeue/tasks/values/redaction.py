@@ -21,6 +21,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import typed_json
 from django_leasequeue.fields import decode_json_column
+from django_leasequeue.tasks.values.names import NAMES_KEY
 from django_leasequeue.utils import user_code
 
 # The placeholder that is displayed instead of a hidden value.
@@ -260,6 +261,8 @@ class Redaction:
             return {
                 name: self._redact_value(name, item) for name, item in value.items()
             }
+        if column == "trace_context" and isinstance(value, dict) and NAMES_KEY in value:
+            return {**value, NAMES_KEY: REDACTED_PLACEHOLDER}
         if column == "progress" and isinstance(value, dict) and "data" in value:
             return {**value, "data": self._redact_progress_data(value["data"])}
         return self.redact_result(value) if column == "result" else value

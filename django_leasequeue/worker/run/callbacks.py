@@ -414,7 +414,7 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
     if task is not None and args is not None and kwargs is not None:
         # A job whose arguments no longer fit the annotations still gets its callback.
         with suppress(TypeError):
-            args, kwargs = rebuild_arguments(task, args, kwargs)
+            args, kwargs = rebuild_arguments(task, args, kwargs, job.trace_context)
     fields: dict[str, Any] = {}
     match outcome:
         case Succeeded(str() as text):
