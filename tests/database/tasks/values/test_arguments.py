@@ -10,6 +10,7 @@ from asgiref.sync import async_to_sync
 from django.core import serializers
 from django.core.management import call_command
 from django.db.models import TextField, Value
+from django.http import QueryDict
 
 from django_leasequeue import Dedup, Group, chain, every
 from django_leasequeue.backoff import Fixed
@@ -313,3 +314,12 @@ def test_row_that_names_a_callable_fails_its_job(echo):
     run_jobs(raises=False)
     job.refresh_from_db()
     assert "is stored as os.system(...)" in job.errors[-1]["message"]
+
+
+@pytest.mark.parametrize("name", ["kwargs", "meta"])
+def test_form_data_is_refused_instead_of_becoming_lists(name):
+    with (
+        temporary_task(lambda **kwargs: None, name="tests.form") as task,
+        pytest.raises(TypeError, match=f"{name} is of type QueryDict: use a form's"),
+    ):
+        Job.objects.dispatch(task, **{name: QueryDict("overwrite=no")})
