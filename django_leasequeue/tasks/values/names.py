@@ -96,7 +96,7 @@ def _get_names(value: AnnotatedValue, cls: Any) -> list[str]:
     if type(value.value) is not int:
         return []
     member: Any = cls(value.value)
-    parts = list(member) if isinstance(member, Flag) else [member]
+    parts: list[Any] = list(member) if isinstance(member, Flag) else [member]
     named = [part for part in parts if part.name in cls.__members__]
     # An IntFlag may have bits without a name, and _missing_() may invent members.
     is_complete = sum(part.value for part in named) == value.value
