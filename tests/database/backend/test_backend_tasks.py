@@ -297,13 +297,13 @@ def test_reading_an_unstored_return_value_raises():
 
 
 def test_receiver_of_task_finished_gets_no_false_none(settings):
-    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "MAX_RESULT_BYTES": 1}
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "MAX_RESULT_BYTES": 4}
     finished = []
 
     def receive(task_result, **kwargs):
         finished.append(task_result)
 
-    tasks.answer.enqueue()
+    tasks.echo.enqueue("too long")
     task_finished.connect(receive)
     try:
         run_jobs()

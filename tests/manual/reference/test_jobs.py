@@ -7,8 +7,10 @@ from django.db import transaction
 
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
 from tests.support import documents
 from tests.support.factories import JobFactory
+from tests.support.job_rows import claim
 from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/reference/jobs.md").read_text()
@@ -25,7 +27,10 @@ def name_exception_of_wait(job):
 def test_exceptions_of_wait():
     removed = JobFactory()
     Job.objects.all().remove()
-    jobs = [JobFactory(), JobFactory(failed=True), JobFactory(cancelled=True), removed]
+    lost = JobFactory()
+    Job.objects.settle([(claim()[0], Succeeded(None, "it is too large."))])
+    jobs = [JobFactory(), JobFactory(failed=True), JobFactory(cancelled=True)]
+    jobs += [removed, lost]
     names = [name_exception_of_wait(job) for job in jobs]
     with transaction.atomic():
         names.append(name_exception_of_wait(jobs[0]))
