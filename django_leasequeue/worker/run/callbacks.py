@@ -23,7 +23,12 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.dispatch import Signal
 
 from django_leasequeue import signals
-from django_leasequeue.hooks import Callback, EndedRun, import_callable
+from django_leasequeue.hooks import (
+    Callback,
+    EndedRun,
+    EndedRunWithoutResult,
+    import_callable,
+)
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job, Worker
@@ -409,7 +414,7 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
     if task is not None and args is not None and kwargs is not None:
         # A job whose arguments no longer fit the annotations still gets its callback.
         with suppress(TypeError):
-            args, kwargs = rebuild_arguments(task, args, kwargs)
+            args, kwargs = rebuild_arguments(task, args, kwargs, job.trace_context)
     fields: dict[str, Any] = {}
     match outcome:
         case Succeeded(str() as text):
@@ -422,7 +427,8 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
             fields = {"error": error, "retry_in": delay}
         case _:
             pass
-    return EndedRun(
+    cls = EndedRunWithoutResult if fields.get("problem") else EndedRun
+    return cls(
         job_id=job.id,
         task=job.task,
         queue=job.queue,
