@@ -35,15 +35,16 @@ def assert_ends_after_one_run(job, status):
         assert (values["attempts"], get_release_reasons(job)) == (0, ["terminated"])
 
 
-def test_shared_asyncio_task_is_not_cancelled_by_default(worker, announcement):
+def test_shielded_asyncio_task_is_not_cancelled(worker, announcement):
     job, other = (tasks.await_shared_task.dispatch(announcement.path).job for _ in "ab")
-    process = worker()
+    worker()
     for _ in range(3):  # Both jobs and their shared task have started.
         announcement.wait()
 
     terminate([job])
-    process.wait_for(f"is restarting: terminating job {job.pk}.")
+    assert announcement.wait() == "cancelled"
     announcement.release()
+    assert_ends_after_one_run(job, Status.CANCELLED)
     assert_ends_after_one_run(other, Status.SUCCEEDED)
 
 
@@ -65,21 +66,6 @@ def test_jobs_that_share_a_rejected_query_run_again(worker, announcement):
         assert row(other)["errors"] == []
         wait_for_status(other, Status.SUCCEEDED)
         assert get_release_reasons(other) == ["neighbour_terminated"]
-
-
-def test_job_whose_query_is_rejected_ends_with_its_process(worker, announcement):
-    job = tasks.query_forever.dispatch(announcement.path).job
-    other = tasks.await_shared_task.dispatch(announcement.path).job
-    process = worker()
-    [pid] = {announcement.wait() for _ in range(3)}
-
-    terminate([job])
-    assert announcement.wait() == "ended"
-    announcement.release()
-    assert_ends_after_one_run(job, Status.CANCELLED)
-    assert not is_alive(int(pid))
-    assert_ends_after_one_run(other, Status.SUCCEEDED)
-    assert "Traceback" not in process.output
 
 
 @pytest.mark.server

@@ -83,8 +83,8 @@ CANCEL = Action(
 )
 # Shown before a user confirms cancel(terminate=True).
 TERMINATION_WARNING = gettext_noop(
-    "Terminating a running job replaces its worker process, as a deploy does, unless an "
-    "async task's on_terminate option makes that unnecessary. The other jobs "
+    "Terminating a running job replaces its worker process, as a deploy does, unless "
+    "cancelling an async job's coroutine is enough. The other jobs "
     "in a replaced process get the shutdown timeout to finish, and are then interrupted and run "
     "again. Celery tasks without acks_late, and tasks that refuse to be redelivered, fail "
     "instead. The worker tries to cancel a terminated job's query, but it may still commit."

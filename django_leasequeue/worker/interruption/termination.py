@@ -41,18 +41,12 @@ def reject_statements(context: JobContext) -> None:
         canceller.reject_new_statements(make_error)
 
 
-def may_cancel_coroutine(context: JobContext) -> bool:
-    """Return whether the run's task allows a termination to cancel its coroutine."""
-    return context.task is not None and context.task.on_terminate == "cancel_coroutine"
-
-
 def try_to_terminate(job: ClaimedJob, context: JobContext) -> bool:
     """Have a started run's coroutine cancelled. Any thread may call this, repeatedly.
 
-    Return False if the run has no coroutine that may be cancelled, or is still going on after
-    its grace period.
+    Return False if the run has no coroutine, or is still going on after its grace period.
     """
-    if job.event_loop is None or not may_cancel_coroutine(context):
+    if job.event_loop is None:
         return False
     if context.termination_deadline is None:
         context.termination_deadline = clock.now() + TIMEOUT_GRACE_SECONDS

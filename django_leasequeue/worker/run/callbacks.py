@@ -5,7 +5,7 @@ and then the task's `on_success`, `on_failure` or `on_retry` is called.
 
 job_settled and the callback are triggered at most once, in the process that stored the
 outcome. They run in separate threads, so that a slow callback doesn't delay other jobs.
-With `hooks_share_loop`, the coroutines among an async job's hooks run in its event loop.
+The coroutines among an async job's hooks run in its event loop.
 Exceptions from receivers and callbacks are logged and don't affect the job.
 """
 
@@ -236,9 +236,8 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
         ended = self._load_killed_run(run) if isinstance(run, KilledRun) else run
         if ended is not None and ended.stored_outcome is not None:
             # An async task may share a client with its hooks, which works in one loop only.
-            task = ended.task
-            shares_loop = task is not None and task.is_async and task.hooks_share_loop
-            set_async_to_sync_loop(self._get_event_loop() if shares_loop else None)
+            is_async = ended.task is not None and ended.task.is_async
+            set_async_to_sync_loop(self._get_event_loop() if is_async else None)
             with (
                 ended.tracing_span.use_as_current()
                 if ended.tracing_span

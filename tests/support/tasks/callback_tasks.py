@@ -60,12 +60,12 @@ def succeed_with_hanging_callback(path):
     """Succeed, with an on_success callback that never returns."""
 
 
-@task(on_success=asay_and_wait, hooks_share_loop=True)
+@task(on_success=asay_and_wait)
 async def asucceed(path):
     """Like succeed(), but the task and its callback are async."""
 
 
-@task(on_success=announce_and_hang, hooks_share_loop=True)
+@task(on_success=announce_and_hang)
 async def asucceed_with_hanging_callback(path):
     """Succeed, with an on_success callback that hangs in the tasks' event loop."""
 

@@ -119,7 +119,7 @@ async def aupdate_once(pk, alias):
     await Effect.objects.using(alias).filter(pk=pk).aupdate(name="changed")
 
 
-@task(on_terminate="cancel_coroutine")
+@task
 async def update_async(pk):
     try:
         await Effect.objects.filter(pk=pk).aupdate(name="changed")

@@ -1,4 +1,4 @@
-"""Tests of the event loop in which async hooks run, with and without `hooks_share_loop`."""
+"""Tests of the event loop in which async hooks run."""
 
 import asyncio
 import threading
@@ -60,7 +60,7 @@ async def do_nothing():
 
 
 def run(working, function, count=1, **options):
-    with temporary_task(function, hooks_share_loop=True, **options) as task:
+    with temporary_task(function, **options) as task:
         Job.objects.dispatch_many([task.spec() for _ in range(count)])
         while working.start_all():
             pass
@@ -83,38 +83,6 @@ def test_task_and_hooks_share_a_loop(
     assert loops == [loops[1]] * 4
 
 
-@pytest.mark.parametrize("hook", ["callback", "receiver"])
-def test_blocking_hook_does_not_delay_other_jobs_by_default(working, connect, hook):
-    is_blocking, next_job_ran, waits = threading.Event(), threading.Event(), []
-
-    async def block(*args, **kwargs):
-        is_blocking.set()
-        waits.append(next_job_ran.wait(DEADLINE))
-
-    async def unblock():
-        if is_blocking.is_set():
-            next_job_ran.set()
-
-    if hook == "receiver":
-        connect(job_settled, block)
-    callback = block if hook == "callback" else None
-    with temporary_task(unblock, on_success=callback) as task:
-        for _ in range(2):
-            task.dispatch()
-            working.start_all()
-            assert is_blocking.wait(DEADLINE)
-        eventually(lambda: not len(working.running))
-    assert waits == [True, True]
-
-
-def test_option_must_be_a_boolean():
-    with (
-        pytest.raises(TypeError, match="hooks_share_loop"),
-        temporary_task(do_nothing, hooks_share_loop="no"),
-    ):
-        pass
-
-
 def test_hooks_of_a_plain_task_get_new_loops(working, connect, loops, note_loop):
     connect(job_settled, note_loop)
     # The one callback thread serves an async job first.
@@ -126,9 +94,7 @@ def test_hooks_of_a_plain_task_get_new_loops(working, connect, loops, note_loop)
 def test_callback_of_a_killed_run_uses_the_loop_of_later_jobs(
     working, loops, note_loop
 ):
-    with temporary_task(
-        do_nothing, on_failure=note_loop, hooks_share_loop=True
-    ) as task:
+    with temporary_task(do_nothing, on_failure=note_loop) as task:
         job = JobFactory(task=task.name, failed=True)
         outcome = Failed({"attempt": 1, "worker": "killed"})
         working.running.add_killed_run(KilledRun(job.pk, 1, outcome))
@@ -185,7 +151,7 @@ def test_hook_that_outlasts_the_shutdown_frees_its_thread():
         await asyncio.Event().wait()
 
     threads, working = [], ExecutorHarness()
-    with temporary_task(do_nothing, on_success=hang, hooks_share_loop=True) as task:
+    with temporary_task(do_nothing, on_success=hang) as task:
         task.dispatch()
         working.start_all()
         [thread] = eventually(lambda: threads)
