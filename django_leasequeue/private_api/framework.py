@@ -2,13 +2,14 @@
 
 import os
 from asyncio import AbstractEventLoop
-from collections.abc import MutableMapping
+from collections.abc import Callable, MutableMapping
 from concurrent.futures import Executor
 from functools import partial
 from typing import Any
 
 import asgiref
 from asgiref.sync import SyncToAsync
+from django.core.cache.backends.memcached import PyMemcacheCache
 from django.core.exceptions import ImproperlyConfigured
 from django.db import router
 from django.db.migrations.recorder import MigrationRecorder
@@ -64,22 +65,42 @@ class DynamicConnection(_LazyConnection):
 def get_used_connections(handler: Any) -> list[Any]:
     """Return a handler's connections in this thread or task, except unused lazy ones."""
     connections = handler.all(initialized_only=True)
-    return [one for one in connections if not _is_unevaluated(one)]
+    return [
+        vars(one)["_wrapped"] if isinstance(one, _LazyConnection) else one
+        for one in connections
+        if not _is_unevaluated(one)
+    ]
 
 
-def add_lazy_connections(handler: Any) -> None:
+def add_lazy_connections(handler: Any, create: Callable[[Any, str], Any]) -> None:
     """Give each alias of a handler, such as `caches`, a connection that opens on first use.
 
-    Aliases that already have a connection in the current thread or task are left alone.
+    `create(handler, alias)` opens it. Aliases that already have a connection in the
+    current thread or task are left alone.
     """
     for alias in handler:
         if not hasattr(handler._connections, alias):
-            set_lazy_connection(handler, alias)
+            handler[alias] = _LazyConnection(partial(create, handler, alias))
 
 
 def set_lazy_connection(handler: Any, alias: str) -> None:
     """Give the current thread or task its own connection for an alias, created on first use."""
     handler[alias] = _LazyConnection(partial(handler.create_connection, alias))
+
+
+def disconnect_memcached(cache: Any) -> None:
+    """Close a Memcached cache's connections, but keep its failover state if it needs one."""
+    if len(cache._servers) == 1:
+        # There is no server to fail over to. The library's client would only go on
+        # skipping this one after a restart, or in pylibmc's case keep its dead socket.
+        cache.close()
+        vars(cache).pop("_cache", None)
+    elif isinstance(cache, PyMemcacheCache):
+        # cache.close() would count as a successful retry of a server that is down.
+        for client in cache._cache.clients.values():
+            client.close()
+    else:
+        cache.close()
 
 
 def get_thread_sensitive_executors() -> MutableMapping[Any, Executor]:

@@ -19,6 +19,7 @@ from django.urls import set_urlconf
 from django.utils import timezone, translation
 
 from django_leasequeue.worker.connections.cache_clients import (
+    restore_cache_settings,
     share_cache_and_backend_clients,
 )
 
@@ -38,7 +39,7 @@ def call_in_isolated_context(
 ) -> T:
     """Call a function with the default locale, and without the project's context variables.
 
-    Context variables that the call sets are discarded afterwards.
+    Context variables and cache settings that the call sets are discarded afterwards.
     """
     share_cache_and_backend_clients()
     context = Context()
@@ -48,7 +49,8 @@ def call_in_isolated_context(
     context.run(translation.deactivate)
     context.run(timezone.deactivate)
     context.run(set_urlconf, None)
-    return context.run(call, *args, **kwargs)
+    with restore_cache_settings():
+        return context.run(call, *args, **kwargs)
 
 
 def _is_test_double(value: object) -> bool:

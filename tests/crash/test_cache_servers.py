@@ -15,11 +15,7 @@ from tests.support.cache_servers import Memcached, Redis, Sentinel, running
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.helpers import eventually
 from tests.support.tasks import cache_tasks as tasks
-from tests.support.tasks.cache_tasks import ASYNC_PLACES, PLACES, PLAIN_PLACES, TENANTS
-
-pytestmark = pytest.mark.parametrize(
-    "backend", ["redis", "django_redis", "sentinel", "pymemcache", "pylibmc"]
-)
+from tests.support.tasks.cache_tasks import PLACES, TENANTS
 
 BACKLOG = 200
 SETTINGS_TEMPLATE = """
@@ -55,22 +51,47 @@ def start_servers(backend, stack):
     return server, entry
 
 
+@pytest.fixture(params=["redis", "django_redis", "sentinel", "pymemcache", "pylibmc"])
+def backend(request):
+    return request.param
+
+
 @pytest.fixture
-def server(backend, worker_process, settings, tmp_path):
-    """Yield the backend's server, and run a worker that has an alias for each place."""
-    settings.LEASEQUEUE = tasks.SETTINGS
-    with ExitStack() as stack:
+def start_server():
+    """Yield start_servers(), and stop the servers afterwards."""
+
+    def start(backend):
         try:
-            server, entry = start_servers(backend, stack)
+            return start_servers(backend, stack)
         except ServerMissing as missing:
             pytest.skip(str(missing))
-        caches = {name: entry | {"KEY_PREFIX": name} for name in ["default", *PLACES]}
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+def start_worker(start_server, worker_process, settings, tmp_path):
+    """Return a function that runs a worker with a copy of a cache for each place."""
+
+    def start(entry, capacity):
+        settings.LEASEQUEUE = tasks.SETTINGS
+        caches = {name: {"KEY_PREFIX": name} | entry for name in ["default", *PLACES]}
         (tmp_path / "cached.py").write_text(SETTINGS_TEMPLATE.format(caches=caches))
         paths = filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")])
         env = {"DJANGO_SETTINGS_MODULE": "cached", "PYTHONPATH": os.pathsep.join(paths)}
-        limits = [f"--threads={len(TENANTS)}", f"--async-tasks={len(TENANTS)}"]
+        limits = [f"--threads={capacity}", f"--async-tasks={capacity}"]
         worker_process(*limits, settings=tasks.SETTINGS, env=env)
-        yield server
+
+    return start
+
+
+@pytest.fixture
+def server(backend, start_server, start_worker):
+    """Return the backend's server, and run a worker that uses it."""
+    server, entry = start_server(backend)
+    start_worker(entry, len(TENANTS))
+    return server
 
 
 def run(specs):
@@ -94,19 +115,50 @@ def run_tenants(place):
 def test_prefix_belongs_to_the_job_that_set_it(server):
     results = {place: run_tenants(place) for place in PLACES}
     assert results == dict.fromkeys(PLACES, TENANTS)
-    # The next job reads no tenant's value. A plain task has to restore the prefix itself.
-    results = {place: run([tasks.aload.spec(place)]) for place in ASYNC_PLACES}
-    assert results == {place: [None] for place in ASYNC_PLACES}
+    # The next job reads no tenant's value.
+    specs = [tasks.spec(tasks.load, tasks.aload, place) for place in PLACES]
+    assert run(specs) == [None] * len(PLACES)
 
 
-def test_job_succeeds_a_second_after_a_restart(server, backend):
-    places = ASYNC_PLACES if backend == "pylibmc" else PLACES
-    for place in places:
+def test_job_succeeds_a_second_after_a_restart(server):
+    for place in PLACES:
         run_tenants(place)
     server.crash()
     server.restart_after_crash()
-    results = run(echo(place, "stored", delay=1.05) for place in places)
-    assert dict(zip(places, results, strict=True)) == dict.fromkeys(places, "stored")
+    results = run(echo(place, "stored", delay=1.05) for place in PLACES)
+    assert dict(zip(PLACES, results, strict=True)) == dict.fromkeys(PLACES, "stored")
+
+
+def test_only_memcached_server_is_not_skipped_after_an_outage(
+    start_server, start_worker
+):
+    server, entry = start_server("pymemcache")
+    start_worker(entry | {"OPTIONS": {"retry_attempts": 0}}, 1)
+    server.crash()
+    assert "stored" not in run(
+        echo(place, "stored", max_attempts=1) for place in PLACES
+    )
+    server.restart_after_crash()
+    results = run(echo(place, "stored", delay=1.05) for place in PLACES)
+    assert results == ["stored"] * len(PLACES)
+
+
+def test_memcached_fails_over_although_jobs_are_rare(start_server, start_worker):
+    servers = {}
+    for _ in range(2):
+        server, entry = start_server("pymemcache")
+        servers[entry["LOCATION"]] = server
+    hasher = pytest.importorskip("pymemcache").HashClient(servers).hasher
+    servers[hasher.get_node(":1:key")].crash()
+    options = {"retry_attempts": 1}
+    start_worker(
+        entry | {"LOCATION": list(servers), "KEY_PREFIX": "", "OPTIONS": options}, 1
+    )
+    for _ in range(4):
+        results = run(
+            echo(place, "stored", delay=1.05, max_attempts=1) for place in PLACES
+        )
+    assert dict(zip(PLACES, results, strict=True)) == dict.fromkeys(PLACES, "stored")
 
 
 def test_backlog_reuses_connections(server, backend):
@@ -117,9 +169,7 @@ def test_backlog_reuses_connections(server, backend):
         seconds = time.monotonic() - started
         # Each count opens a connection too.
         opened = server.count_connections() - before - 1
-        if backend == "pymemcache" or (
-            backend == "pylibmc" and place not in PLAIN_PLACES
-        ):
+        if backend.startswith("py"):
             allowed = len(TENANTS) * (2 + int(seconds))
         else:
             # Sentinel's client has two pools, and Sentinel itself connects twice.

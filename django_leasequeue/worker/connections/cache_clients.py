@@ -1,12 +1,13 @@
 """Keep the clients of Django's caches and task backends from one job to the next.
 
-tests/crash/test_cache_servers.py has the rules that these clients must follow.
+Before a job gets a client, its settings are restored and its old Memcached connections
+are closed. tests/crash/test_cache_servers.py has the rules that these clients must follow.
 """
 
 import asyncio
-import math
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -19,6 +20,7 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.private_api.framework import (
     DynamicConnection,
     add_lazy_connections,
+    disconnect_memcached,
     get_used_connections,
 )
 from django_leasequeue.worker.run.unfinished_work import get_jobs_with_unfinished_work
@@ -45,11 +47,6 @@ _MAX_INSPECTED_TASKS_PER_RUN = 50
 _MAX_MEMCACHED_AGE_SECONDS = 1.0
 
 
-class _JobThread(threading.local):
-    # When this thread must next close its Memcached clients.
-    next_close_time = 0.0
-
-
 class _OtherThread(threading.local):
     def __init__(self) -> None:
         self.clients: dict[_ClientKey, Any] = {}
@@ -57,11 +54,11 @@ class _OtherThread(threading.local):
         self.last_uses: dict[_ClientKey, tuple[BorrowedClients, dict[str, Any]]] = {}
 
 
-_job_thread, _other_thread = _JobThread(), _OtherThread()
-# The time at which each Memcached client of a ClientPool becomes too old.
+_other_thread = _OtherThread()
+# The time at which the connections of each Memcached client become too old.
 _expiry_times = WeakKeyDictionary[BaseMemcachedCache, float]()
-# The settings that a new client has.
-_default_settings: dict[_ClientKey, dict[str, Any]] = {}
+# The settings that each client had when it was new.
+_default_settings = WeakKeyDictionary[Any, dict[str, Any]]()
 
 
 def share_cache_and_backend_clients() -> None:
@@ -73,40 +70,51 @@ def share_cache_and_backend_clients() -> None:
     still created lazily.
     """
     for handler in _HANDLERS:
-        add_lazy_connections(handler)
+        add_lazy_connections(handler, _create_client)
+
+
+def reset_cache_clients() -> None:
+    """Prepare the cache clients that the jobs in this thread share for the next job."""
+    for client in get_used_connections(caches):
+        vars(client).update(_default_settings.get(client, {}))
+        _disconnect_if_expired(client, clock.now())
+
+
+@contextmanager
+def restore_cache_settings() -> Iterator[None]:
+    """Undo the block's changes to the settings of cache clients that it shares with a test."""
+    before = {client: _get_settings(client) for client in get_used_connections(caches)}
+    try:
+        yield
+    finally:
+        for client in get_used_connections(caches):
+            vars(client).update(before.get(client, _default_settings.get(client, {})))
 
 
 def close_memcached_clients() -> None:
-    """Close this thread's Memcached clients, as Django does after a request.
-
-    The clients stay in use, and so remember which of their servers are down.
-    """
+    """Close the connections of this thread's Memcached clients."""
     for client in get_used_connections(caches):
-        if isinstance(client, BaseMemcachedCache):
-            _close(client)
+        _disconnect(client)
 
 
-def close_old_memcached_clients() -> None:
-    """Close this thread's Memcached clients, if their connections may be too old for a job."""
-    if (now := clock.now()) >= _job_thread.next_close_time:
-        _job_thread.next_close_time = now + _MAX_MEMCACHED_AGE_SECONDS
-        close_memcached_clients()
+def _create_client(handler: Any, alias: str) -> Any:
+    client = handler.create_connection(alias)
+    _default_settings[client] = _get_settings(client)
+    if isinstance(client, BaseMemcachedCache):
+        _expiry_times[client] = clock.now() + _MAX_MEMCACHED_AGE_SECONDS
+    return client
 
 
-def _close_if_expired(client: Any, at: float) -> bool:
-    """Close a pool's Memcached client that expires before `at`. Return whether it was closed.
-
-    The caller must discard such a client: even after close(), pylibmc keeps its sockets.
-    """
-    is_expired = isinstance(client, BaseMemcachedCache) and _expiry_times[client] < at
-    if is_expired:
-        _close(client)
-    return is_expired
+def _disconnect_if_expired(client: Any, at: float) -> None:
+    if client in _expiry_times and _expiry_times[client] < at:
+        _disconnect(client)
 
 
-def _close(client: Any) -> None:
-    with suppress(Exception):
-        client.close()
+def _disconnect(client: Any) -> None:
+    if isinstance(client, BaseMemcachedCache):
+        _expiry_times[client] = clock.now() + _MAX_MEMCACHED_AGE_SECONDS
+        with suppress(Exception):
+            disconnect_memcached(client)
 
 
 def _get_settings(client: Any) -> dict[str, Any]:
@@ -123,16 +131,12 @@ class ClientPool:
 
     def acquire(self, key: _ClientKey) -> Any:
         """Return an idle or new client."""
-        with suppress(LookupError):
-            while True:
-                client = self._idle[key].pop()
-                if not _close_if_expired(client, clock.now()):
-                    return client
-        handler, alias, _ = key
-        client = handler.create_connection(alias)
-        if isinstance(client, BaseMemcachedCache):
-            _expiry_times[client] = clock.now() + _MAX_MEMCACHED_AGE_SECONDS
-        _default_settings[key] = _get_settings(client)
+        try:
+            client = self._idle[key].pop()
+        except LookupError:
+            handler, alias, _ = key
+            return _create_client(handler, alias)
+        _disconnect_if_expired(client, clock.now())
         return client
 
     def release(self, borrowed: "BorrowedClients") -> None:
@@ -155,7 +159,7 @@ class ClientPool:
         """Close the idle Memcached clients."""
         for clients in self._idle.values():
             for client in clients:
-                _close_if_expired(client, math.inf)
+                _disconnect(client)
 
 
 class BorrowedClients:
@@ -200,22 +204,24 @@ class BorrowedClients:
             return self._get_for_other_thread(key)
         if key not in self._clients:
             client = self._pool.acquire(key)
-            vars(client).update(self._get_run_settings(key))
+            vars(client).update(self._get_run_settings(key, client))
             self._clients.setdefault(key, client)
         return self._clients[key]
 
     def _get_for_other_thread(self, key: _ClientKey) -> Any:
         thread, client = _other_thread, _other_thread.clients.get(key)
-        if client is None or _close_if_expired(client, self._began_at):
+        if client is None:
             client = thread.clients[key] = self._pool.acquire(key)
-        settings = self._get_run_settings(key)
+        _disconnect_if_expired(client, self._began_at)
+        settings = self._get_run_settings(key, client)
         # Copying on every use would undo a change that the run has made in this thread.
         if thread.last_uses.get(key) != (self, settings):
             vars(client).update(settings)
             thread.last_uses[key] = self, settings
         return client
 
-    def _get_run_settings(self, key: _ClientKey) -> dict[str, Any]:
-        if (client := self._clients.get(key)) is not None:
-            return _get_settings(client)
-        return self._final_settings.get(key, _default_settings[key])
+    def _get_run_settings(self, key: _ClientKey, client: Any) -> dict[str, Any]:
+        """Return the settings that `client` must have to serve this run."""
+        if (borrowed := self._clients.get(key)) is not None:
+            return _get_settings(borrowed)
+        return self._final_settings.get(key, _default_settings[client])

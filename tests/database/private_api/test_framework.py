@@ -26,6 +26,7 @@ from django.apps.registry import Apps
 from django.contrib.auth.middleware import AuthenticationMiddleware
 from django.contrib.sessions.backends.signed_cookies import SessionStore
 from django.core.cache import CacheHandler
+from django.core.cache.backends.memcached import PyMemcacheCache
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import (
     BaseCommand,
@@ -102,11 +103,27 @@ def test_lazy_connections_leave_used_aliases_alone():
     with mock.patch.object(
         handler, "create_connection", wraps=handler.create_connection
     ) as create:
-        framework.add_lazy_connections(handler)
+        framework.add_lazy_connections(handler, lambda _, alias: create(alias))
         lazy = handler["unused"]
         assert handler["used"] is used and not create.called
         assert lazy.get("key") is None
         create.assert_called_once_with("unused")
+    assert [type(one) for one in framework.get_used_connections(handler)] == [
+        type(used)
+    ] * 2
+
+
+@pytest.mark.parametrize("servers", [["a"], ["a", "b"]])
+def test_disconnected_cache_keeps_its_client_only_for_failover(servers):
+    pytest.importorskip("pymemcache")
+    cache = PyMemcacheCache(servers, {})
+    client = cache._cache
+    sockets = [mock.Mock() for _ in servers]
+    for server, socket in zip(client.clients.values(), sockets, strict=True):
+        server.sock = socket
+    framework.disconnect_memcached(cache)
+    assert all(socket.close.called for socket in sockets)
+    assert (cache._cache is client) == (len(servers) > 1)
 
 
 def test_dynamic_connection_is_looked_up_on_every_use():

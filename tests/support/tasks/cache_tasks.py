@@ -86,5 +86,10 @@ async def aecho_tenant(place, tenant):
 
 
 @task
+def load(place):
+    return PLAIN_PLACES[place](_load(place))
+
+
+@task
 async def aload(place):
     return await ASYNC_PLACES[place](_load(place))

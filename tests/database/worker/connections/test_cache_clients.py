@@ -1,4 +1,4 @@
-"""Tests for lending cache and task backend clients to async runs."""
+"""Tests for keeping cache and task backend clients from one run to the next."""
 
 import asyncio
 import itertools
@@ -137,6 +137,24 @@ def test_settings_that_a_task_changes_do_not_reach_the_next_run(
 
     run(task), run(task), run(task)
     assert seen == [(1, getattr(cache, name)), value] * 3
+
+
+@pytest.mark.parametrize("is_async_callback", [False, True])
+def test_plain_tasks_and_callbacks_get_the_configured_prefix(run, is_async_callback):
+    seen = []
+
+    def set_prefix(*args):
+        key = make_key()
+        cache.key_prefix = "acme"
+        seen.append(key)
+
+    async def aset_prefix(ended):
+        set_prefix()
+
+    for count in (2, 4):
+        run(set_prefix, on_success=aset_prefix if is_async_callback else set_prefix)
+        eventually(lambda: len(seen) == count)  # noqa: B023
+    assert seen == [":1:key"] * 4
 
 
 def test_client_that_only_the_event_loop_used_is_reused(run, next_client):
@@ -453,6 +471,22 @@ def test_client_is_not_lent_while_the_database_thread_uses_it(run, monkeypatch):
     monkeypatch.setattr(AsyncTaskConnections, "_release_thread", note_and_release)
     assert run(task, count=2) == "succeeded"
     assert seen == [1, 2]
+
+
+@pytest.mark.parametrize("prefix", ["", "test"])
+def test_run_jobs_restores_the_prefix_of_the_test(prefix):
+    seen = []
+
+    def set_prefix(*args):
+        seen.append(cache.key_prefix)
+        cache.key_prefix = "acme"
+
+    if prefix:
+        cache.key_prefix = prefix
+    with temporary_task(set_prefix, on_success=set_prefix) as task:
+        task.dispatch(), task.dispatch()
+        run_jobs()
+    assert [*seen, cache.key_prefix] == [prefix] * 5
 
 
 def test_run_jobs_shares_the_clients_of_the_test():
