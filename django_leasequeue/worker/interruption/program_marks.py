@@ -5,7 +5,8 @@ process group for each run would hide them from signals to the worker's group. P
 such as Chromium overwrite their environment. So the mark is a number in their limit on
 file locks, which Linux passes on to descendants but doesn't enforce.
 
-worker/patches/programs.py sets the marks.
+worker/patches/programs.py sets the marks of runs. Programs that it can't reach, such as
+those of uvloop, inherit the mark that the supervisor has given their child process.
 """
 
 import os
@@ -13,7 +14,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
-from uuid import UUID
+from uuid import UUID, uuid4
 
 if TYPE_CHECKING or find_spec("resource"):  # Windows has no such module.
     import resource
@@ -21,11 +22,18 @@ else:
     resource = None  # prlimit() then raises AttributeError, as it does on macOS.
 
 _RLIMIT_LOCKS = 10  # The resource module has no name for it.
+# A bare pid could equal a limit that the system has set, or a mark in another container.
+_SUPERVISOR_TOKEN = uuid4()
 
 
 def get_mark(token: UUID, job_id: int) -> int:
     """Return the number that identifies the processes of a run."""
     return int.from_bytes(blake2b(f"{token}:{job_id}".encode(), digest_size=7).digest())
+
+
+def get_child_mark(pid: int) -> int:
+    """Return the number that identifies a child of this supervisor, and its descendants."""
+    return get_mark(_SUPERVISOR_TOKEN, pid)
 
 
 def read_mark(pid: int) -> int | None:

@@ -14,7 +14,11 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
-from django_leasequeue.worker.interruption.program_marks import get_mark, read_mark
+from django_leasequeue.worker.interruption.program_marks import (
+    get_child_mark,
+    get_mark,
+    read_mark,
+)
 
 # Seconds to wait after each signal. The sum must leave time for the release within
 # JOB_RELEASE_TIMEOUT_SECONDS.
@@ -37,13 +41,19 @@ def end_programs(*jobs: ClaimedJob) -> None:
 
 
 def start_ending_programs(
-    runs: Iterable[tuple[UUID, int]], *, spare_cleanup: bool = False
+    runs: Iterable[tuple[UUID, int]],
+    *,
+    child_pid: int | None = None,
+    spare_cleanup: bool = False,
 ) -> Thread:
     """Return a thread that ends the programs of the runs, given as (claim token, job id).
 
+    With `child_pid`, also end that child's programs that have no run's mark.
     With `spare_cleanup`, a task may start new programs once its present ones have ended.
     """
     marks = {get_mark(*run) for run in runs}
+    if child_pid is not None:
+        marks.add(get_child_mark(child_pid))
     end = partial(_end_marked, marks, spare_cleanup)
     thread = Thread(target=end, name="leasequeue-programs", daemon=False)
     if marks:
@@ -77,14 +87,14 @@ def reap_orphans() -> None:
     """Reap the zombies that a supervisor has adopted, as process 1 of a container does.
 
     The exit status of a process that was started here is left to its Popen object. Such
-    a process has the supervisor's mark or, if it is a ChildProcess, its own pid.
+    a process has the supervisor's mark or, if it is a ChildProcess, that child's.
     """
     with suppress(AttributeError, ChildProcessError):  # macOS may lack waitid().
         if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return
         own_mark = read_mark(os.getpid())
         for pid in _list_pids():
-            if read_mark(pid) not in (None, own_mark, pid):
+            if read_mark(pid) not in (None, own_mark, get_child_mark(pid)):
                 with suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
 

@@ -163,6 +163,7 @@ class LeaseKeeper:
         started_jobs: Set[tuple[UUID, int]] = frozenset(),
         stalled_jobs: Set[tuple[UUID, int]] | None = None,
         terminated_jobs: Set[tuple[UUID, int]] = frozenset(),
+        child_pid: int | None = None,
     ) -> None:
         """Schedule the release of all jobs that an exited child process still held.
 
@@ -179,6 +180,7 @@ class LeaseKeeper:
                 stalled_jobs,
                 self._lease_table.pop_lost_runs(child),
                 terminated_jobs,
+                child_pid,
             )
         )
         self._wakeup.wake()

@@ -49,7 +49,8 @@ class OrphanedJobs:
       before, so that no job is repeated forever.
 
     The sets of jobs contain (claim token, job id) pairs. So does `lost_runs`, whose
-    leases were lost earlier: only their programs are left to end.
+    leases were lost earlier: only their programs are left to end. `child_pid` is None in
+    a worker without child processes.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class OrphanedJobs:
         stalled_jobs: Set[tuple[UUID, int]] | None = None,
         lost_runs: Sequence[tuple[UUID, int]] = (),
         terminated_jobs: Set[tuple[UUID, int]] = frozenset(),
+        child_pid: int | None = None,
     ) -> None:
         self.child, self.crash_reason = child, crash_reason
         self._stalled_jobs, self._terminated_jobs = stalled_jobs, terminated_jobs
@@ -87,7 +89,11 @@ class OrphanedJobs:
             (token, pk) for token, pk in started_jobs if pk in (held.get(token) or ())
         ]
         self._was_solo = len(running) == 1
-        self._program_ender = start_ending_programs([*running, *lost_runs])
+        unfinished = [*running, *lost_runs]
+        # A program that has only the child's mark may belong to any of these runs.
+        self._program_ender = start_ending_programs(
+            unfinished, child_pid=child_pid if unfinished else None
+        )
         # The `clock.now()` time of the next release attempt.
         self.next_release_attempt_at = 0.0
         self._unreleased_claims = claims

@@ -13,7 +13,7 @@ import pytest
 
 from django_leasequeue import run_job
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.worker.interruption.program_marks import set_mark
+from django_leasequeue.worker.interruption.program_marks import get_child_mark, set_mark
 from django_leasequeue.worker.interruption.programs import reap_orphans
 from tests.support.helpers import eventually, worker_environment
 from tests.support.tasks import program_tasks as tasks
@@ -83,6 +83,33 @@ def test_programs_end_before_the_job_is_released(worker_process, directory, caus
     assert get_running(directory, *kinds, "left") == ["left"]
     assert Path(directory, "terminated").exists()
     assert not Path(directory, "too_late").exists()
+
+
+@pytest.mark.parametrize("cause", ["crash", "shutdown"])
+def test_programs_without_the_mark_of_a_run_end_with_their_child(
+    worker_process, directory, cause
+):
+    job, _ = tasks.spawn_unmarked.dispatch(directory, "orphan", wait=True)
+    worker = worker_process("--shutdown-timeout=0", settings=tasks.SETTINGS)
+    assert get_running(directory, "orphan")
+    Queue.objects.pause(job.queue)
+    [child] = worker.children()
+    with subprocess.Popen("cat", stdin=subprocess.PIPE) as bystander:
+        # The system's limit on file locks may happen to equal the child's pid.
+        set_mark(bystander.pid, child)
+        if cause == "crash":
+            os.kill(child, signal.SIGKILL)
+        else:
+            worker.send(signal.SIGTERM)
+        wait_for_status(job, "pending")
+        assert not get_running(directory, "orphan")
+    assert bystander.returncode == 0
+
+
+def test_child_without_unfinished_runs_leaves_its_programs(worker_process, directory):
+    tasks.spawn_unmarked.dispatch(directory, "orphan", wait=False)
+    assert worker_process("--drain", settings=tasks.SETTINGS).wait() == 0
+    assert get_running(directory, "orphan")
 
 
 def release_running_jobs(worker_process, directory, *endings):
@@ -224,7 +251,7 @@ def test_reaping_leaves_exit_status_to_popen(is_worker_child):
         "read line; exit 3", shell=True, stdin=subprocess.PIPE
     ) as own:
         if is_worker_child:
-            set_mark(own.pid, own.pid)
+            set_mark(own.pid, get_child_mark(own.pid))
         own.stdin.close()
         os.waitid(os.P_PID, own.pid, os.WEXITED | os.WNOWAIT)
         reap_orphans()
