@@ -165,7 +165,9 @@ class LeaseQueueBackend(BaseTaskBackend):
         if attempts is None:
             attempts = self.default_task_options.get("max_attempts")
         dedup: Any = getattr(task, "dedup", None)
-        if callable(dedup):
+        if dedup == task_options.dedup:
+            dedup = None  # Only the task's own option has placeholders.
+        elif callable(dedup):
             dedup_result: Any = dedup(*values, **kwargs)
             dedup = dedup_result
         limits = get_overridden_limits(task)

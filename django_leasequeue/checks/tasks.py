@@ -8,7 +8,6 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterator
-from string import Formatter
 from typing import Any
 
 from django.core.checks import CheckMessage
@@ -27,7 +26,6 @@ from django_leasequeue.checks import (
 from django_leasequeue.concurrency import build_queue_concurrency_limit
 from django_leasequeue.conf import conf, get_raw_queue_settings, get_raw_settings
 from django_leasequeue.db import routing
-from django_leasequeue.dedup import as_dedup
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import firing
@@ -174,30 +172,6 @@ def check_task_concurrency_keys(task: TaskOptions) -> Iterator[CheckMessage]:
             f"limit of its queue {task.queue!r}, CONCURRENCY {limit}, does not count its "
             "jobs.",
             f"Drop the task's key, or list the queue's too: Concurrency({queue_key!r}, {limit}).",
-        )
-
-
-@register
-@make_per_task_check
-def check_dedup_id_placeholders(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn if a task's constant dedup id looks like a format string, such as "user:{pk}"."""
-    dedup = None if callable(task.dedup) else as_dedup(task.dedup)
-    if dedup is None:
-        return
-    try:
-        placeholders = [name for _, name, _, _ in Formatter().parse(dedup.id) if name]
-    except ValueError:
-        return  # The braces don't form a valid format string.
-    arguments = [name for name in placeholders if name in task.signature.parameters]
-    if arguments:
-        yield make_check_message(
-            "W207",
-            f"The dedup id {dedup.id!r} of {task.name!r} is taken literally: "
-            f"{', '.join(arguments)} in braces is not filled in, so all its jobs get the same "
-            "id.",
-            "Make it a function that takes all of the task's arguments, such as dedup=lambda "
-            f'{arguments[0]}: f"...:{{{arguments[0]}}}", or give each dispatch its own: '
-            'using(dedup=f"...").dispatch(...).',
         )
 
 

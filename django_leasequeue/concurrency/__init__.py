@@ -12,19 +12,15 @@ This module defines the options and validates them. The other modules enforce th
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
-from enum import Enum
+from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import combinations
-from string import Formatter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, to_seconds
-from django_leasequeue.typed_json import SCALAR_CLASSES
 from django_leasequeue.utils.validation import (
     MAX_INTEGER,
     check_integer,
@@ -33,7 +29,6 @@ from django_leasequeue.utils.validation import (
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
-    from django_leasequeue.shares import Share
 
 MAX_KEY_LENGTH = 255
 # Maximum number of concurrency keys, and of rates, per task, dispatch or queue.
@@ -43,16 +38,6 @@ MAX_LIMITS_PER_OPTION = 10
 MIN_RATE_WINDOW_SECONDS = 0.001
 # The valid range of a limit, as worded in error messages.
 _LIMIT_RANGE_MESSAGE = f"at least 1 and at most {MAX_INTEGER:,}"
-# Argument types that may be formatted into a key, because their string form is predictable.
-_KEY_ARGUMENT_TYPES: tuple[type, ...] = (
-    str,
-    int,
-    float,
-    bool,
-    type(None),
-    Enum,
-    *SCALAR_CLASSES,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +109,6 @@ class Rate:
 ConcurrencyOption: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
 RateOption: TypeAlias = Rate | Sequence[Rate]
 _ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
-_KeyedOption = TypeVar("_KeyedOption", Concurrency, Rate, "Share")
 
 
 def limit_option_to_json(option: Concurrency | Rate) -> dict[str, Any]:
@@ -195,78 +179,6 @@ def get_queue_limit_key(queue: str) -> str:
 def build_queue_concurrency_limit(queue: str, limit: int) -> Concurrency:
     """Return the Concurrency for a queue's CONCURRENCY entry in the QUEUES setting."""
     return Concurrency(get_queue_limit_key(queue), limit)
-
-
-def validate_key_format(
-    task: str, option: Concurrency | Rate | Share, signature: inspect.Signature
-) -> None:
-    """Raise ValueError unless the key is a format string that uses only the task's arguments."""
-    description = _describe_key(option, task)
-    try:
-        parts = list(Formatter().parse(option.key))
-    except ValueError as error:
-        raise ValueError(
-            f"{description} is not a valid format string: {error}."
-        ) from None
-    argument_names = [
-        parameter.name
-        for parameter in signature.parameters.values()
-        if parameter.kind
-        not in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    ]
-    for _, name, spec, conversion in parts:
-        if name is None:
-            continue
-        if not name.isidentifier() or spec or conversion not in (None, "s"):
-            raise ValueError(
-                f"{description} may contain only plain argument names, such as {{tenant_id}}: no "
-                "attributes, no items, no format after ':'."
-            )
-        if name not in argument_names:
-            raise ValueError(
-                f"{description} names {name!r}, which is not one of the task's arguments "
-                f"({', '.join(argument_names) or 'it has none'})."
-            )
-
-
-def with_formatted_key(
-    option: _KeyedOption,
-    task: str,
-    signature: inspect.Signature,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-) -> _KeyedOption:
-    """Return a copy of `option` with the task's arguments substituted into its key.
-
-    The arguments must match `signature`. Raise TypeError if the key uses an argument
-    that is not a single value, such as a list. Raise ValueError if the resulting key is
-    empty or too long.
-    """
-    if "{" not in option.key and "}" not in option.key:
-        return option
-    bound = signature.bind(*args, **kwargs)
-    bound.apply_defaults()
-    for _, name, _, _ in Formatter().parse(option.key):
-        if name is not None and not isinstance(
-            bound.arguments[name], _KEY_ARGUMENT_TYPES
-        ):
-            type_name = type(bound.arguments[name]).__name__
-            raise TypeError(
-                f"{_describe_key(option, task)} needs a string or a number for {name}, "
-                f"not {type_name}."
-            )
-    try:
-        return replace(option, key=option.key.format(**bound.arguments))
-    except ValueError as error:
-        raise ValueError(
-            f"{_describe_key(option, task)}, with these arguments: {error}"
-        ) from None
-
-
-def _describe_key(option: Concurrency | Rate | Share, task: str) -> str:
-    """Return a phrase that identifies the option's key and task in an error message."""
-    kind = type(option).__name__.lower()
-    return f"The {kind} key {option.key!r} of {task!r}"
 
 
 # --- Limits as they are stored in a job's row

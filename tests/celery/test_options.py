@@ -1,6 +1,7 @@
 """This package's features on a Celery task: rates, dedup, concurrency, redact and reports."""
 
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from io import StringIO
 from uuid import uuid4
 
@@ -148,9 +149,36 @@ def test_replacing_send_from_a_hook_causes_no_warning(celery_task):
     assert get_job(holder).args == [2]
 
 
-def test_placeholder_in_a_send_warns():
-    with pytest.warns(RuntimeWarning, match="not filled in"):
-        echo.apply_async((1,), leasequeue={"concurrency": "k:{value}"})
+@pytest.mark.parametrize("option", ["concurrency", "dedup"])
+def test_placeholder_in_a_send_is_refused(option):
+    with pytest.raises(ValueError, match="not filled in"):
+        echo.apply_async((1,), leasequeue={option: "k:{value}"})
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+@pytest.mark.parametrize(
+    "value, equal, other",
+    [
+        ("x" * 300, "x" * 300, "x" * 301),
+        (Decimal("1.5"), Decimal("1.50"), Decimal(15)),
+        tuple(
+            map(
+                datetime.fromisoformat,
+                ["20490101T12Z", "20490101T13+01", "20490101T13Z"],
+            )
+        ),
+    ],
+    ids=["long", "decimal", "datetime"],
+)
+def test_dedup_id_is_built_from_the_arguments(
+    celery_task, serializer, value, equal, other
+):
+    options = {"dedup": "sync:{tenant_id}"}
+    task = celery_task(leasequeue=options, serializer=serializer)(synchronise)
+    for tenant_id in (value, equal, other):
+        task.delay(tenant_id)
+    assert [job.suppressed for job in Job.objects.order_by("pk")] == [1, 0]
 
 
 def test_dedup_id_of_a_send():

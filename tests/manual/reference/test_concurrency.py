@@ -41,8 +41,8 @@ def key_and_limit(dispatch):
 
 def test_using_does_not_fill_in_placeholders(page):
     braces = page.shop.tasks.export_catalog.using(concurrency="{seller_id}")
-    with pytest.warns(RuntimeWarning, match="not filled in"):
-        assert key_and_limit(braces.dispatch(1)) == ("{seller_id}", 1)
+    with pytest.raises(ValueError, match="not filled in"):
+        braces.dispatch(1)
 
 
 def test_using_replaces_the_rate(page):

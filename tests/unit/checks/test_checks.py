@@ -13,7 +13,7 @@ from django.core.management import get_commands
 from django.db.utils import ConnectionHandler
 from django.utils import timezone, translation
 
-from django_leasequeue import Concurrency, Dedup, cron, every
+from django_leasequeue import Concurrency, cron, every
 from django_leasequeue.checks import (
     check_immediate_setting,
     check_overridden_commands,
@@ -488,21 +488,6 @@ def test_e210_names_the_schedule_in_english():
 def test_e210_accepts_the_spellings_of_its_hint(doubtful, listed):
     assert get_messages(tasks.check_cron_expressions, schedule=cron(doubtful))
     assert not get_messages(tasks.check_cron_expressions, schedule=cron(listed))
-
-
-def test_w207_dedup_id_that_looks_like_a_format_string():
-    def charge(order_id):
-        """Do nothing."""
-
-    for dedup in ("charge:{order_id}", Dedup("charge:{order_id}", ttl=9)):
-        with registered_task(charge, dedup=dedup):
-            [message] = tasks.check_dedup_id_placeholders()
-        assert check_ids([message]) == ["W207"]
-        assert "order_id in braces" in message.msg
-        assert 'lambda order_id: f"...:{order_id}"' in message.hint
-    for dedup in ("nightly", "{other}", "{", "{}", lambda order_id: f"{order_id}"):
-        with registered_task(charge, dedup=dedup):
-            assert tasks.check_dedup_id_placeholders() == []
 
 
 @pytest.mark.parametrize(

@@ -142,9 +142,7 @@ def test_dispatch_overrides_task_and_task_overrides_queue(settings):
     own = Concurrency("{tenant_id}", limit=3)
     with temporary_task(sync, name="own", queue="mail", concurrency=own) as task:
         assert found(task) == ("7", 3)
-        given = Concurrency("{tenant_id}", limit=4)
-        with pytest.warns(RuntimeWarning, match="not filled in"):
-            assert found(task, concurrency=given) == ("{tenant_id}", 4)
+        assert found(task, concurrency=Concurrency("{other}", 4)) == ("{other}", 4)
 
 
 @pytest.mark.parametrize("wrong", [0, -1, True, "2", 1.5])

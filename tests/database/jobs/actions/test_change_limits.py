@@ -15,7 +15,6 @@ from django_leasequeue import Concurrency, Dedup, Rate, every
 from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.checks.tasks import check_schedules
 from django_leasequeue.concurrency import Limit, get_job_limits
-from django_leasequeue.exceptions import LeaseQueueWarning
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import NOT_BLOCKED_STATES
@@ -129,14 +128,6 @@ def test_function_gets_its_own_copy_of_the_arguments_as_the_task_would():
         Job.objects.all().change(args=[Size.SMALL, ["b"]])
     job = Job.objects.get()
     assert (job.concurrency_key, job.args[1]) == ("SMALL:b", ["b"])
-
-
-def test_placeholder_in_a_literal_key_causes_a_warning():
-    with temporary_task(deliver, concurrency=lambda customer: "c:{customer}") as task:
-        with pytest.warns(LeaseQueueWarning, match="not filled in"):
-            task.dispatch(1)
-        with pytest.warns(LeaseQueueWarning, match="not filled in"):
-            Job.objects.all().change(rate=Rate("r:{customer}", 1, per=1))
 
 
 @both_options
