@@ -85,9 +85,6 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
     Returns the specs as a list, and the prepared jobs. Consecutive jobs that differ
     only in their arguments are grouped into a JobSeries, so that their options are
     validated only once.
-
-    Each spec is validated before the next one is read, because a generator may modify
-    and reuse the same list or dict for every spec.
     """
     spec_list: list[JobSpec] = []
     batch: list[JobSeries] = []
@@ -153,7 +150,9 @@ def _can_reuse_prepared_job(
     - an option is mutable, since it may have changed by the next spec;
     - a column value is mutable, since Job instances would then share it.
     """
-    if task.has_argument_dependent_options or task.annotations.has_numbered_parameters:
+    if task.has_argument_dependent_options or spec.meta is not None:
+        return False
+    if task.annotations.has_numbered_parameters:
         return False
     # Leave the arguments out of the check, since each job gets its own.
     columns = prepared.values | {"args": None, "kwargs": None}

@@ -172,8 +172,9 @@ def test_placeholder_in_a_send_is_refused(option):
     ids=["long", "decimal", "datetime"],
 )
 def test_dedup_id_is_built_from_the_arguments(
-    celery_task, serializer, value, equal, other
+    configure, celery_task, serializer, value, equal, other
 ):
+    configure(accept_content=[serializer])
     options = {"dedup": "sync:{tenant_id}"}
     task = celery_task(leasequeue=options, serializer=serializer)(synchronise)
     for tenant_id in (value, equal, other):

@@ -19,16 +19,16 @@ import math
 import operator
 import sys
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, MappingView, Sequence, Set
+from collections.abc import Callable, MappingView, Sequence, Set
 from contextlib import suppress
-from dataclasses import is_dataclass
+from dataclasses import dataclass, is_dataclass
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from itertools import accumulate
 from json.encoder import encode_basestring_ascii as _quoted
 from pathlib import PurePath
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Manager, Model, QuerySet
@@ -281,7 +281,8 @@ def _get_class_path(cls: type) -> str:
 # Full validation of arbitrary values
 
 
-class _JsonPath(NamedTuple):
+@dataclass(slots=True)  # Faster to create than a NamedTuple.
+class _JsonPath:
     """Where a value is located in a nested structure, for use in error messages.
 
     `key` is its dict key or list index, and `parent` is the location of that dict or
@@ -334,7 +335,7 @@ def _validate_json_value(
                     if value_type is list
                     else _check_keys(value, convert, typed, keys)
                 )
-                stack += _iter_children(value, path_node)
+                size += _push_children(value, path_node, stack)
             elif not typed or value_type in _JSON_SCALAR_TYPES:
                 size += _check_scalar(value, value_type, integers)
             elif value_type is AnnotatedValue and value.is_checked:
@@ -451,17 +452,22 @@ def _check_keys(
     return size
 
 
-def _iter_children(
-    container: list[Any] | dict[Any, Any], path_node: _JsonPath
-) -> Iterator[_ValueToValidate]:
-    # Yield in reverse order because the caller uses a stack, so that the first invalid
-    # value is the one reported.
-    if isinstance(container, dict):
-        for key in reversed(container):
-            yield container[key], path_node, key
-    else:
-        for index in reversed(range(len(container))):
-            yield container[index], path_node, index
+def _push_children(
+    container: Any, path_node: _JsonPath, stack: list[_ValueToValidate]
+) -> int:
+    """Push the items that need validation, and return the minimum JSON length of the others."""
+    size = 0
+    # Push in reverse order, so that the first invalid value is the one reported.
+    keys = container if isinstance(container, dict) else range(len(container))
+    for key in reversed(keys):
+        item = container[key]
+        if type(item) is int and -(2**63) <= item < 2**63:
+            size += 1
+        elif type(item) is str and item.isascii() and "\0" not in item:
+            size += len(item) + 2
+        else:
+            stack.append((item, path_node, key))
+    return size
 
 
 def _too_deep_message(path_node: _JsonPath) -> str:
@@ -552,7 +558,7 @@ def _encode_str(value: str) -> str:
 def _encode_int(value: int) -> str:
     if not -(2**63) <= value < 2**63:
         raise _FastPathUnsupportedError
-    return str(value)
+    return f"{value}"
 
 
 # Encoders by exact type. Subclasses aren't found here, so they get full validation.

@@ -6,7 +6,6 @@ import pytest
 
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
-from tests.tasks import add
 
 
 @pytest.fixture
@@ -23,15 +22,6 @@ def test_options_decide_when_and_where_jobs_run(page):
     assert [run.job for run in run_jobs(through=61)] == [slow, delayed]
     assert dated.run_at.year == 2050
     page.shop.search.update.assert_called_with("TEA-7", name="Green tea", price=4.5)
-
-
-def test_specs_share_a_reused_dict(page):
-    prices, specs = {}, []
-    for price in (1, 2):
-        prices["TEA-7"] = price
-        specs.append(add.spec(prices, None))
-    jobs = [job for job, _ in Job.objects.dispatch_many(specs)]
-    assert [job.args[0] for job in jobs] == [{"TEA-7": 2}] * 2
 
 
 def test_instances_and_files_are_refused(page):

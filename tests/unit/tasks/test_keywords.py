@@ -11,7 +11,11 @@ from django_leasequeue.models import Job
 from django_leasequeue.pytest_fixtures import CaptureJobs, RunJobs
 from django_leasequeue.tasks import keywords
 from django_leasequeue.tasks.hints import TASK_OPTION_NAMES
-from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, JobSpec
+from django_leasequeue.tasks.job_spec import (
+    DISPATCH_OPTION_NAMES,
+    JobSpec,
+    JobSpecFields,
+)
 from django_leasequeue.testing import capture_jobs, run_jobs
 
 
@@ -23,7 +27,7 @@ def test_task_keywords_match_the_decorator_options():
 def test_dispatch_keywords_have_the_names_and_types_of_job_spec():
     declared = {
         name: get_args(hint)[0] if get_origin(hint) is Annotated else hint
-        for name, hint in JobSpec.__annotations__.items()
+        for name, hint in JobSpecFields.__annotations__.items()
         if name not in ("task", "args", "kwargs")
     }
     typed = keywords.DispatchKeywords.__annotations__
