@@ -120,26 +120,24 @@ class ChildBootstrap:
         if gc.get_threshold()[0] == _GC_SUSPENDED_THRESHOLD:
             gc.set_threshold(*self.thresholds)
 
-    def set_up_django(
-        self, callback: Callable[[BaseException | None], None]
-    ) -> NoReturn:
-        """Set up Django in the same way as the parent did, call `callback(None)` and exit.
+    def set_up_django(self, callback: Callable[[], None]) -> NoReturn:
+        """Set up Django in the same way as the parent did, call `callback` and exit.
 
         The project may do its own setup in the script that started the worker (usually
         manage.py). That script is therefore run again with the same arguments, but only
         up to its call of django.setup().
 
-        If the script fails before that call, Django is set up directly, and `callback`
-        receives the exception instead of None.
+        If the script ends before that call, raise an exception, since jobs would run
+        without the rest of its setup.
         """
         pid, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
 
-        def run_callback_and_exit(failure: BaseException | None = None) -> NoReturn:
+        def run_callback_and_exit() -> NoReturn:
             # Restore the original __main__ module, because multiprocessing imports it
             # in any process that a task starts.
             sys.modules["__main__"] = main
             os.environ.pop(BOOTSTRAP_ENV_VAR, None)
-            callback(failure)
+            callback()
             sys.exit()
 
         def patched_setup(set_prefix: bool = True) -> None:
@@ -152,6 +150,10 @@ class ChildBootstrap:
         if self.program is None:
             setup()
             run_callback_and_exit()
+        message = (
+            f"{self.program} ended before django.setup() in a child process. Skip code "
+            f"that must run only once if {BOOTSTRAP_ENV_VAR} is in the environment."
+        )
         django.setup = patched_setup
         try:
             sys.argv = [self.program, *self.arguments]
@@ -159,19 +161,15 @@ class ChildBootstrap:
                 runpy.run_module(self.program, run_name="__main__", alter_sys=True)
             else:
                 runpy.run_path(self.program, run_name="__main__")
-            raise RuntimeError(f"{self.program} ended without setting up Django.")
         except BaseException as error:
             if django.setup is setup or os.getpid() != pid:
                 raise
-            failure = error
-        django.setup = setup
-        try:
-            setup()
-        except Exception:
-            # Both attempts to set up Django failed, probably for the same reason. Raise
-            # the first error, which is more informative.
-            raise failure from None
-        run_callback_and_exit(failure)
+            if isinstance(error, SystemExit):
+                raise RuntimeError(message) from error
+            # The type stays, because --reload finds the file of a SyntaxError by it.
+            error.add_note(message)
+            raise
+        raise RuntimeError(message)
 
 
 def build_child_command(number: int) -> list[str]:
@@ -249,10 +247,10 @@ def main() -> None:
     gc.set_threshold(_GC_SUSPENDED_THRESHOLD)
     early_signals = set_up_signals()
 
-    def run_worker_child(failure: BaseException | None) -> None:
+    def run_worker_child() -> None:
         from django_leasequeue.worker.child import process
 
-        process.run_child(bootstrap, failure, early_signals)
+        process.run_child(bootstrap, early_signals)
 
     try:
         bootstrap.set_up_django(run_worker_child)

@@ -112,7 +112,7 @@ def _run_fork_server(requests: socket.socket) -> NoReturn:
     except EOFError:
         os._exit(0)
     bootstrap.configure_process()
-    process.run_child(bootstrap, None, set_up_signals())
+    process.run_child(bootstrap, set_up_signals())
     # Exit normally, so that exit handlers such as Sentry's send their data.
     sys.exit()
 

@@ -152,10 +152,10 @@ def set_up(process, tmp_path):
         program.write_text(f"import os, sys\nimport django\n{source}")
         main = sys.modules["__main__"]
 
-        def work(failure):
+        def work():
             assert sys.modules["__main__"] is main
             assert BOOTSTRAP_ENV_VAR not in os.environ
-            done.append(failure and str(failure))
+            done.append("work")
 
         bootstrap = ChildBootstrap.create("{}", 0, 0, 0)
         bootstrap.program, bootstrap.arguments = str(program), ["runjobs"]
@@ -175,29 +175,27 @@ def test_program_runs_until_it_calls_django_setup(set_up):
         "    django.setup()\n"
         "    sys.done.append('the rest')\n"
     )
-    assert set_up(source) == ["runjobs", "setup", None]
+    assert set_up(source) == ["runjobs", "setup", "work"]
 
 
 @pytest.mark.parametrize(
-    ("source", "failure"),
+    ("source", "error"),
     [
-        ("raise OSError('the port is in use')", "the port is in use"),
-        ("sys.exit('it runs already')", "it runs already"),
-        ("", "manage.py ended without setting up Django."),
+        ("raise OSError('the port is in use')", OSError),
+        ("sys.exit(0)", RuntimeError),
+        ("", RuntimeError),
     ],
 )
-def test_django_is_set_up_even_if_the_program_fails(set_up, source, failure):
-    [first, message] = set_up(source)
-    assert first == "setup"
-    assert message.endswith(failure)
+def test_no_job_runs_if_the_program_ends_before_django_setup(set_up, source, error):
+    with pytest.raises(error, match=f"only once if {BOOTSTRAP_ENV_VAR}"):
+        set_up(source)
+    assert sys.done == []
 
 
-@pytest.mark.parametrize(
-    ("source", "times"), [("import no_such_module", 1), ("django.setup()", 1)]
-)
-def test_django_setup_error_is_raised_once(set_up, source, times):
+def test_django_setup_error_is_raised_as_it_is(set_up):
+    problem = ImportError("no_such_module")
     with pytest.raises(ImportError) as raised:
-        set_up(source, ImportError("no_such_module"))
-    assert "no_such_module" in str(raised.value)
-    assert raised.value.__suppress_context__ or raised.value.__context__ is None
-    assert sys.done == ["setup"] * times
+        set_up("django.setup()", problem)
+    assert raised.value is problem
+    assert not hasattr(problem, "__notes__")
+    assert sys.done == ["setup"]
