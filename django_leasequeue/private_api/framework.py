@@ -97,7 +97,7 @@ def disconnect_memcached(cache: Any) -> None:
         vars(cache).pop("_cache", None)
     elif isinstance(cache, PyMemcacheCache):
         # cache.close() would count as a successful retry of a server that is down.
-        for client in cache._cache.clients.values():
+        for client in cache._cache.clients.values():  # type: ignore[attr-defined]
             client.close()
     else:
         cache.close()
