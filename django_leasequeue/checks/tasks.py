@@ -293,7 +293,7 @@ def check_backoff_setting(**kwargs: Any) -> list[CheckMessage]:
             affected = [task for task in tasks if queue in (None, task.queue)]
             if not affected or any(map(_has_chosen_attempts, affected)):
                 continue
-            if "BACKOFF" in values and "MAX_ATTEMPTS" not in values:
+            if "BACKOFF" in values:
                 scope = "LEASEQUEUE" if queue is None else f"The queue {queue!r}"
                 message = f"{scope} has a BACKOFF, but its tasks have only one attempt."
                 hint = "Set MAX_ATTEMPTS beside it: to 1 if your dispatches set max_attempts."
