@@ -30,7 +30,7 @@ from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.warnings import (
-    get_schedule_warnings,
+    get_cron_mistakes,
     iter_option_warnings,
 )
 from django_leasequeue.tasks import registry
@@ -218,14 +218,13 @@ def check_cron_expressions(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report cron expressions that are valid but probably don't fire when intended."""
     for rule in task.schedule:
         with translation.override(None):
-            warnings = get_schedule_warnings(rule.kind, rule.text)
-        for warning in warnings:
+            hints = get_cron_mistakes(rule.kind, rule.text)
+        for hint in hints:
             yield make_check_message(
                 "E210",
                 f"The cron line {rule.text!r} of the schedule {rule.name!r} is probably a "
                 "mistake.",
-                f"{warning} If you mean these times, list them: 0-59 for *, 0,45 for */45, "
-                "or 1,2-7 for 1-7.",
+                hint,
             )
 
 

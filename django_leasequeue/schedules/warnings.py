@@ -48,12 +48,16 @@ def reject_mistakes(schedule: "Schedule", stored: "Schedule | None" = None) -> N
 
 
 def _iter_mistakes(schedule: "Schedule") -> Iterator[str]:
+    yield from get_cron_mistakes(schedule.kind, schedule.expression)
+    yield from iter_option_warnings(schedule)
+
+
+def get_cron_mistakes(kind: str, expression: str) -> list[str]:
+    """Return the reasons to refuse an expression, each with a spelling that is accepted."""
     advice = _(
         "If you mean these times, list them: 0-59 for *, 0,45 for */45, or 1,2-7 for 1-7."
     )
-    for text in get_schedule_warnings(schedule.kind, schedule.expression):
-        yield f"{text} {advice}"
-    yield from iter_option_warnings(schedule)
+    return [f"{text} {advice}" for text in get_schedule_warnings(kind, expression)]
 
 
 def get_schedule_warnings(kind: str, expression: str, options: Any = None) -> list[str]:
