@@ -103,10 +103,8 @@ def check_cascading_foreign_keys(**kwargs: Any) -> list[CheckMessage]:
 @register
 def check_tenant_apps(**kwargs: Any) -> list[CheckMessage]:
     """Report a django-tenants setting that gives each tenant its own job table."""
-    entries = getattr(settings, "TENANT_APPS", ())
-    if not {"django_leasequeue", "django_leasequeue.apps.LeaseQueueConfig"} & {
-        *entries
-    }:
+    names = {"django_leasequeue", "django_leasequeue.apps.LeaseQueueConfig"}
+    if names.isdisjoint(getattr(settings, "TENANT_APPS", ())):
         return []
     return [
         make_check_message(
