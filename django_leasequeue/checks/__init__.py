@@ -2,7 +2,8 @@
 
 This module checks the LEASEQUEUE setting and the management commands, and has the
 helpers that all checks use to build messages. `manage.py check --tag leasequeue` runs
-only the checks that don't query a database.
+only the checks that don't query a database. worker_startup.py selects those that a
+worker runs before it starts.
 """
 
 import contextlib

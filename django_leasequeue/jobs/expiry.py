@@ -2,7 +2,7 @@
 
 A job counts as expired as soon as that time passes, even if no worker is running: it
 can't be claimed, and no longer blocks duplicates. This module only updates its status
-to match.
+to match. A retry that comes too late fails instead: see worker/run/outcome_rules.py.
 
 Workers find these jobs through the Expiry table, which records when to check each job.
 That works whatever the job is waiting for, such as a concurrency limit or a paused

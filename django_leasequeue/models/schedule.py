@@ -95,12 +95,9 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         reset its last scheduled time or its counts. Repeating the same call writes
         nothing.
 
-        Raises ValueError if a schedule with this name is declared in code. An invalid
-        task, argument or option raises the same errors as a dispatch. In both cases
-        nothing is stored.
-
-        A definition that is probably a mistake, such as ``*/90 * * * *``, raises
-        ValueError.
+        Raises ValueError if a schedule with this name is declared in code, or for a
+        probable mistake such as ``*/90 * * * *``. An invalid task, argument or option
+        raises the same errors as a dispatch. In each case nothing is stored.
         """
         schedule = self._put_without_warnings(name, task, when, args, kwargs, **options)
         for warning in schedule.warnings():
