@@ -27,6 +27,7 @@ from django_leasequeue.tasks.job_spec import (
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.origins import get_dispatch_origin
 from django_leasequeue.tasks.values import serialization
+from django_leasequeue.tasks.values.names import record_names
 
 # The jobs of a batch may refer to the same Python object for an option or column only if
 # it has one of these types. Any other type is assumed to be mutable.
@@ -93,6 +94,8 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
     # only its arguments need validating. None turns this shortcut off.
     task: TaskOptions | None = None
     options = DEFAULT_OPTION_VALUES
+    # Whether the task's jobs record names, which depend on their arguments.
+    is_numbered = False
     for spec in specs:
         try:
             if (
@@ -110,7 +113,13 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
             ):
                 series = batch[-1]
                 args, kwargs = dump_arguments(spec, task, max_bytes)
-                if (origin := get_dispatch_origin()) == series.first.dispatched_by:
+                origin, context = get_dispatch_origin(), series.first.trace_context
+                if is_numbered:
+                    context = record_names(task, *serialization.load_many([args, kwargs]))
+                if (
+                    origin == series.first.dispatched_by
+                    and context == series.first.trace_context
+                ):
                     series.args.append(args)
                     series.kwargs.append(kwargs)
                 else:
@@ -118,10 +127,12 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                         JobSeries.from_job(series.copy_job_with_arguments(args, kwargs))
                     )
                     batch[-1].first.dispatched_by = origin
+                    batch[-1].first.trace_context = context
             else:
                 prepared = prepare_job(spec)
                 batch.append(JobSeries.from_job(prepared))
                 task = registry.resolve(spec.task)
+                is_numbered = task.framework_adapter is None and task.annotations.has_numbered_parameters
                 if not _can_reuse_prepared_job(spec, task, prepared):
                     task = None
                 options = (
@@ -146,13 +157,10 @@ def _can_reuse_prepared_job(
     Copying saves validating the same task and options again. It is unsafe if:
 
     - the task derives options, such as a dedup id, from the arguments;
-    - the job records names that depend on the arguments (see values/names.py);
     - an option is mutable, since it may have changed by the next spec;
     - a column value is mutable, since Job instances would then share it.
     """
     if task.has_argument_dependent_options or spec.meta is not None:
-        return False
-    if task.annotations.has_numbered_parameters:
         return False
     # Leave the arguments out of the check, since each job gets its own.
     columns = prepared.values | {"args": None, "kwargs": None}
