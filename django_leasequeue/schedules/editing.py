@@ -20,6 +20,7 @@ from django_leasequeue import clock, db, typed_json
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.queues.queue_selection import truncate_for_column
 from django_leasequeue.schedules import firing
+from django_leasequeue.schedules.arguments import add_names
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Schedule
@@ -56,6 +57,8 @@ def build_schedule(
 ) -> Schedule:
     """Return an unsaved Schedule that starts at `now`, with the time of its first run filled in."""
     schedule = rows.model(created_at=now, since=now, **columns)
+    if schedule.origin != CODE:
+        schedule.former = add_names(schedule, columns)["former"]
     schedule.next_tick = firing.get_next_run_time(schedule, now)
     return schedule
 
@@ -69,6 +72,9 @@ def apply_changes(
     after the lock was acquired. A time read earlier could precede a run that a worker
     started while this process was waiting for the lock.
     """
+    # A schedule from the code needs no names, since each deploy stores it again.
+    if columns.get("origin", schedule.origin) != CODE:
+        columns = add_names(schedule, columns)
     changes = {
         name: value
         for name, value in columns.items()

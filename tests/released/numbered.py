@@ -2,9 +2,11 @@
 
 import os
 from collections import namedtuple
+from datetime import timedelta
 from enum import Enum, Flag
 
-from django_leasequeue import task
+from django_leasequeue import every, task
+from django_leasequeue.models import Schedule
 from tests.released.tasks import note
 
 IS_DEPLOYED = "LEASEQUEUE_TEST_DEPLOY" in os.environ
@@ -22,7 +24,22 @@ def close(path, action: Action, access: Access, transfer: Transfer):
     note(path, f"{action.name} {names} {transfer.payer}")
 
 
+KWARGS = {
+    "access": Access.READ | Access.WRITE,
+    "transfer": Transfer(payer="ann", payee="bob"),
+}
+
+
 def dispatch(path):
-    transfer = Transfer(payer="ann", payee="bob")
-    access = Access.READ | Access.WRITE
-    return close.dispatch(path, Action.ARCHIVE, access=access, transfer=transfer)
+    return close.dispatch(path, Action.ARCHIVE, **KWARGS)
+
+
+def put(path):
+    Schedule.objects.put("s", close, every(hours=1), [path, Action.ARCHIVE], KWARGS)
+
+
+def make_due():
+    past = Schedule.objects.get(name="s").created_at - timedelta(minutes=90)
+    Schedule.objects.filter(name="s").update(
+        created_at=past, since=past, next_tick=past, last_tick=None
+    )

@@ -72,7 +72,7 @@ def apply_names(
             # The message leaves the name out, because the task may redact the argument.
             raise TypeError(
                 f"An argument of {task.name} has a member or field that {value.type_name} "
-                "no longer has. Restore its old name, or change the job's arguments."
+                "no longer has. Restore its old name, or change the arguments."
             ) from None
 
     return task.annotations.map_annotated_values(args, kwargs, apply)

@@ -13,6 +13,7 @@ from django_leasequeue.admin import base
 from django_leasequeue.admin.schedules.schedule_form import ScheduleForm
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.testing import run_jobs
 from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import field_text, page, page_queries
 from tests.support.factories import JobFactory
@@ -25,6 +26,7 @@ from tests.support.scheduling import (
     fire_schedule,
     nth_tick,
 )
+from tests.support.typed_values import Action, OldAction, deploy
 
 SCHEDULES = "/admin/leasequeue/schedule/"
 MARKUP = "<b>&'\"</b>"
@@ -74,6 +76,27 @@ def run_action(client, action, *schedules):
 
 def form_errors(html):
     return " ".join(re.findall(r'class="errorlist.*?</ul>', html, re.S))
+
+
+@pytest.mark.parametrize(
+    "edited, expected",
+    [
+        ({"cap": "5"}, Action.ARCHIVE),
+        ({"kwargs": '{"note": 1}'}, Action.ARCHIVE),
+        ({"args": "[Action(2)]"}, Action.DELETE),
+    ],
+    ids=str,
+)
+def test_form_follows_a_renumbered_member(admin_client, edited, expected):
+    with deploy(OldAction) as task:
+        add_schedule(admin_client, task=task.name, args="[Action(2)]")
+    url = schedule_url(Schedule.objects.get())
+    with deploy(Action):
+        assert "[Action(1)]" in page(admin_client, url)
+        data = schedule_form_data(task=task.name, args="[Action(1)]") | edited
+        assert admin_client.post(url, data).status_code == 302
+        Schedule.objects.all().run_now()
+        assert [run.job.result for run in run_jobs()] == [repr(expected)]
 
 
 def test_adding_schedule_shows_upcoming_ticks(admin_client):
