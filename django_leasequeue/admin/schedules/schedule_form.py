@@ -54,7 +54,7 @@ EDITABLE_FIELDS = (
     "enabled",
 )
 # Schedule fields whose values are passed to Recurrence() as keyword arguments of the same name.
-_RECURRENCE_FIELDS = ("name", "args", "kwargs", "missed", "cap", "overlap", "limit")
+_RECURRENCE_FIELDS = ("name", "missed", "cap", "overlap", "limit")
 
 
 class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]

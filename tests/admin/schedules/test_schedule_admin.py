@@ -81,7 +81,7 @@ def form_errors(html):
 @pytest.mark.parametrize(
     "edited, expected",
     [
-        ({"cap": "5"}, Action.ARCHIVE),
+        ({"limit": "5"}, Action.ARCHIVE),
         ({"kwargs": '{"note": 1}'}, Action.ARCHIVE),
         ({"args": "[Action(2)]"}, Action.DELETE),
     ],
@@ -97,6 +97,20 @@ def test_form_follows_a_renumbered_member(admin_client, edited, expected):
         assert admin_client.post(url, data).status_code == 302
         Schedule.objects.all().run_now()
         assert [run.job.result for run in run_jobs()] == [repr(expected)]
+
+
+@pytest.mark.parametrize(
+    "field, value, message",
+    [
+        ("args", '{"a": 1}', "args must be a list"),
+        ("args", '"12"', "args must be a list"),
+        ("kwargs", "[1]", "kwargs must be a"),
+        ("args", "[Action(1), 2]", "is written as Action"),
+    ],
+)
+def test_form_refuses_arguments_of_the_wrong_type(admin_client, field, value, message):
+    assert message in form_errors(add_schedule(admin_client, **{field: value}))
+    assert not Schedule.objects.exists()
 
 
 def test_adding_schedule_shows_upcoming_ticks(admin_client):
