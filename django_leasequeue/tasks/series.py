@@ -115,7 +115,9 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                 args, kwargs = dump_arguments(spec, task, max_bytes)
                 origin, context = get_dispatch_origin(), series.first.trace_context
                 if is_numbered:
-                    context = record_names(task, *serialization.load_many([args, kwargs]))
+                    context = record_names(
+                        task, *serialization.load_many([args, kwargs])
+                    )
                 if (
                     origin == series.first.dispatched_by
                     and context == series.first.trace_context
@@ -132,7 +134,10 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                 prepared = prepare_job(spec)
                 batch.append(JobSeries.from_job(prepared))
                 task = registry.resolve(spec.task)
-                is_numbered = task.framework_adapter is None and task.annotations.has_numbered_parameters
+                is_numbered = (
+                    task.framework_adapter is None
+                    and task.annotations.has_numbered_parameters
+                )
                 if not _can_reuse_prepared_job(spec, task, prepared):
                     task = None
                 options = (

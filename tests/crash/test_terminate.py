@@ -3,6 +3,7 @@
 Most workers have a shutdown timeout of an hour, so a test fails if one waits that out.
 """
 
+import math
 import signal
 
 import pytest
@@ -159,8 +160,8 @@ def assert_was_terminated(job):
     ("name", "timeout", "alias"),
     [
         ("update", 3600, "default"),
-        ("update", None, "other"),
-        ("aupdate_once", None, "default"),
+        ("update", math.inf, "other"),
+        ("aupdate_once", math.inf, "default"),
     ],
 )
 def test_query_does_not_outlive_its_process(worker, name, timeout, alias):

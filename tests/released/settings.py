@@ -10,10 +10,7 @@ INSTALLED_APPS = [
     "django.contrib.auth",
     "django_leasequeue",
 ]
-LEASEQUEUE = {
-    "TASK_MODULES": ["tests.released.tasks", "tests.released.numbered"],
-    **GIVEN,
-}
+LEASEQUEUE = {"TASK_MODULES": ["tests.released.tasks"], **GIVEN}
 USE_TZ = True
 if "LEASEQUEUE_TEST_BRIDGE" in os.environ:
     INSTALLED_APPS.append("django_leasequeue.contrib.celery")

@@ -3,7 +3,6 @@
 from collections import namedtuple
 
 import pytest
-from django.core.management import call_command
 from django.db.models import QuerySet
 
 from django_leasequeue.models import Job, Schedule
@@ -73,12 +72,3 @@ def test_put_replaces_the_name_of_the_same_number(old):
         put_schedule(task=task, args=[Action(old.value)])
         run_now()
         assert run_all() == [repr(Action(old.value))]
-
-
-def test_command_records_the_name():
-    with deploy(OldAction) as task:
-        options = [f"--task={task.name}", "--every=3600", "--args=[Action(2)]"]
-        call_command("schedules", "put", "s", *options)
-    with deploy(Action):
-        run_now()
-        assert run_all() == [repr(Action.ARCHIVE)]

@@ -1,4 +1,5 @@
 import json
+import math
 
 from django.conf import settings
 from django.core.management import BaseCommand
@@ -21,4 +22,4 @@ class Command(BaseCommand):
 
                 bridge.run.apply_async(arguments, time_limit=limit)
             else:
-                tasks.run.using(timeout=limit).dispatch(*arguments)
+                tasks.run.using(timeout=limit or math.inf).dispatch(*arguments)
