@@ -406,7 +406,9 @@ class Model:
         expires_at = expires_at if expires is None else self.now + expires
         if task == "derived":
             dedup = dedup or {"id": DERIVED_DEDUP_ID.format(arg)}
-            concurrency = concurrency or [(DERIVED_CONCURRENCY_KEY.format(arg), 1)]
+            concurrency = concurrency or [
+                (fill_placeholder(DERIVED_CONCURRENCY_KEY, arg), 1)
+            ]
         limits = [Limit(*limit) for limit in (*concurrency, *rate)]
         job = Job(
             name, task, arg, queue, priority, run_at, max_attempts, group, meta or {},
@@ -416,7 +418,10 @@ class Model:
             after_group=after_group, awaited_group=after_group,
         )  # fmt: skip
         if task == "shared":
-            share = share or (DERIVED_SHARE_KEY.format(arg), DERIVED_SHARE_WEIGHT)
+            share = share or (
+                fill_placeholder(DERIVED_SHARE_KEY, arg),
+                DERIVED_SHARE_WEIGHT,
+            )
         if share:
             job.share, job.share_weight = share
         if dedup:
@@ -477,7 +482,8 @@ class Model:
         if holder.status == "running" and by == (holder.name, holder.claims):
             usual_delay = TASK_DELAY if new.task == "delayed" else 0
             is_later = "run_at" in spec or spec.get("delay", 0) > usual_delay
-            if not asks_for_rerun and (is_later or new.arg != holder.arg):
+            is_echo = not is_later and new.arg == holder.arg
+            if not (asks_for_rerun or keeps_id or is_echo):
                 raise ExpectedError("DedupConflict")
         elif holder.status == "running" and not keeps_id:
             is_stopping = holder.cancel_requested and not holder.rerun
@@ -818,8 +824,8 @@ class Model:
                 self._set_argument(new, arg)
                 if job.task == "derived":
                     _update_derived_keys(new, job.arg)
-                if job.share == DERIVED_SHARE_KEY.format(job.arg):
-                    new.share = DERIVED_SHARE_KEY.format(arg)
+                if job.share == fill_placeholder(DERIVED_SHARE_KEY, job.arg):
+                    new.share = fill_placeholder(DERIVED_SHARE_KEY, arg)
             vars(new).update(values)
             if delay is not None:
                 new.run_at = self.now + delay if delay else min(self.now, job.run_at)
@@ -1901,6 +1907,11 @@ class Model:
         _reset_crash_tracking(job)
 
 
+def fill_placeholder(key, arg):
+    """Return the key for a whole number. Unlike a function, a placeholder writes 2.0 as 2."""
+    return key.format(int(arg))
+
+
 def _count_recovery(job):
     job.recoveries += 1
     job.suspect |= job.recoveries >= QUEUE_ISOLATE_AFTER.get(job.queue, 1)
@@ -2001,7 +2012,7 @@ def _update_limits(job, keeps_others):
     """Give a job the limits of its task and queue."""
     declared = []
     if job.task == "derived":
-        declared = [Limit(DERIVED_CONCURRENCY_KEY.format(job.arg), 1)]
+        declared = [Limit(fill_placeholder(DERIVED_CONCURRENCY_KEY, job.arg), 1)]
     if not keeps_others:
         job.limits = _with_queue_limits(declared, job.queue, not declared)
     elif not set(declared) <= set(job.limits):
@@ -2026,8 +2037,8 @@ def _update_derived_keys(job, old_arg):
         job.dedup_id, job.dedup_hold = DERIVED_DEDUP_ID.format(job.arg), "finished"
         job.released_dedup_id = job.dedup_ttl = job.dedup_until = None
     old, new = (
-        DERIVED_CONCURRENCY_KEY.format(old_arg),
-        Limit(DERIVED_CONCURRENCY_KEY.format(job.arg), 1),
+        fill_placeholder(DERIVED_CONCURRENCY_KEY, old_arg),
+        Limit(fill_placeholder(DERIVED_CONCURRENCY_KEY, job.arg), 1),
     )
     job.limits = [new if limit.key == old else limit for limit in job.limits]
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 from django.db.models import QuerySet
 
 from django_leasequeue.concurrency import get_job_limits, parse_limits
-from django_leasequeue.dedup import DispatchOutcome
+from django_leasequeue.dedup import DispatchOutcome, holds_dedup_id_once_finished
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs.dispatch import duplicates
-from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked
+from django_leasequeue.states import FINAL, Blocked
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import JobPositionInBatch, PreparedJob
 from django_leasequeue.workflows import dependencies
@@ -49,6 +49,8 @@ def check_duplicate(
     elif (
         action.outcome is not DispatchOutcome.RERUN
         and duplicates.is_dispatched_by(holder)
+        # Such a job is meant to drop every duplicate, as of a page that links to itself.
+        and not holds_dedup_id_once_finished(holder)
         and not _is_echo(prepared, holder)
     ):
         advice = (
@@ -64,13 +66,7 @@ def is_group_awaited(rows: QuerySet[Job], batch: list[PreparedJob], label: str) 
     """Return whether a job of this batch, or a stored job, waits for the group."""
     if any(label in _get_predecessors(prepared) for prepared in batch):
         return True
-    followers = dependencies.get_dependency_queryset(rows).filter(
-        group=label, job__blocked=Blocked.AWAITS_JOBS
-    )
-    waiting = dependencies.get_group_wait_queryset(rows).filter(
-        group=label, job__blocked__in=AWAITING_GROUP_STATES
-    )
-    return followers.exists() or waiting.exists()
+    return dependencies.is_group_awaited(rows, label)
 
 
 def check_predecessors(

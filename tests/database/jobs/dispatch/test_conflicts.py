@@ -162,6 +162,11 @@ class TestOwnDispatch:
         dedup = Dedup("id", debounce=True)
         assert self.run(lambda task: task.dispatch(7, 2), dedup) == ([1, 2], "rerun")
 
+    @pytest.mark.parametrize("options", [{"ttl": 3600}, {"until": "removed"}], ids=str)
+    def test_id_that_outlasts_its_job_skips_other_work(self, options):
+        dedup = Dedup("id", **options)
+        assert self.run(lambda task: task.dispatch(7, 2), dedup) == ([1], "skipped")
+
     @pytest.mark.parametrize("replace", [False, True])
     def test_echo_is_skipped_however_it_passes_the_arguments(self, replace):
         def echo(task):

@@ -27,6 +27,7 @@ from django_leasequeue.jobs.dispatch import dispatch as dispatch_module
 from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from tests.database.jobs.dispatch import test_conflicts
 from tests.models import Effect
 from tests.support import documents
 from tests.support.callers import caller
@@ -460,6 +461,11 @@ TESTS_BY_DOCUMENTED_ERROR = {
     "A lock wait": [test_lock_wait_is_bounded],
     "A job of another task holds the dedup id": [
         test_dedup_id_of_other_task_raises_conflict
+    ],
+    "The holder can't do the duplicate's work, as in the cases above": [
+        test_conflicts.TestPredecessors,
+        test_conflicts.TestGroups,
+        test_conflicts.TestOwnDispatch,
     ],
     "A lost connection": [test_lost_connection_is_not_retried],
     "The job table's id sequence is out of date after a restore": [
