@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.models import QuerySet
 
+from django_leasequeue.jobs.rows import events
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.workflows import dependencies
@@ -29,11 +30,13 @@ def get_later_tick_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]
     is_waiting = holder.status == Status.PENDING and holder.started_at is None
     # A manual run has no tick.
     is_earlier = holder.tick and holder.tick < prepared.schedule_columns["tick"]
-    if not (is_waiting and is_earlier):
+    if not (is_waiting and is_earlier) or _has_changed_arguments(holder):
         return {}
     group = prepared.values.get("group")
-    if holder.group not in (None, group) and _is_group_awaited(holder):
-        return {}
+    if holder.group is not None and holder.group != group:
+        rows: QuerySet[Job] = QuerySet(type(holder), using=holder._state.db)
+        if dependencies.is_group_awaited(rows, holder.group):
+            return {}
     return {
         **prepared.schedule_columns,
         "group": group,
@@ -43,8 +46,9 @@ def get_later_tick_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]
     }
 
 
-def _is_group_awaited(job: Job) -> bool:
-    rows: QuerySet[Job] = QuerySet(type(job), using=job._state.db)
-    followers = dependencies.get_dependency_queryset(rows).filter(group=job.group)
-    waits = dependencies.get_group_wait_queryset(rows).filter(group=job.group)
-    return followers.exists() or waits.exists()
+def _has_changed_arguments(job: Job) -> bool:
+    """Return whether change() has given the job arguments that the tick's would undo."""
+    return any(
+        entry["kind"] == events.CHANGED and {"args", "kwargs"} & {*entry.get("was", ())}
+        for entry in events.parse_events(job.events)
+    )

@@ -77,6 +77,14 @@ def test_job_takes_the_arguments_and_options_of_the_tick(fire_next, options_by_t
     assert (job.args, job.meta) == ([tick.hour, 0], {"hour": tick.hour})
 
 
+def test_job_keeps_arguments_that_were_corrected(fire_next):
+    schedule = create_hourly()
+    [job] = fire_next(schedule).jobs
+    Job.objects.all().change(args=[3, 4])
+    fire_next(schedule)
+    assert (row(job)["tick"], row(job)["args"]) == (job.tick, [3, 4])
+
+
 def test_job_joins_a_group_that_is_awaited(fire_next, options_by_tick):
     schedule = create_hourly()
     [job] = fire_next(schedule).jobs
