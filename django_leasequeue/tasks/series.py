@@ -165,7 +165,7 @@ def _can_reuse_prepared_job(
     - an option is mutable, since it may have changed by the next spec;
     - a column value is mutable, since Job instances would then share it.
     """
-    if task.has_argument_dependent_options or spec.meta is not None:
+    if task.has_argument_dependent_options:
         return False
     # Leave the arguments out of the check, since each job gets its own.
     columns = prepared.values | {"args": None, "kwargs": None}

@@ -20,6 +20,7 @@ from django_leasequeue.tasks.values.annotations import find_annotated_value
 from django_leasequeue.typed_json import AnnotatedValue
 
 if TYPE_CHECKING:
+    from django_leasequeue.models import Job
     from django_leasequeue.tasks.options import TaskOptions
 
 #: The key of the names in Job.trace_context.
@@ -47,9 +48,18 @@ def get_name_columns(stored: Any, new: dict[str, Any] | None) -> dict[str, Any]:
     """Return the columns that add the names of new arguments to a job's trace context."""
     if not (names := _read_names(new)):
         return {}
-    # The old names stay, since a running job keeps its arguments until its run ends.
+    # The old names stay, since a job with a rerun has two sets of arguments.
     context = stored if isinstance(stored, dict) else {}
     return {"trace_context": context | {NAMES_KEY: _read_names(stored) | names}}
+
+
+def get_renumbered_columns(task: TaskOptions, job: Job) -> dict[str, Any]:
+    """Return the columns that give a job's arguments today's numbers and positions."""
+    args, kwargs = apply_names(task, job.args, job.kwargs, job.trace_context)
+    if (args, kwargs) == (job.args, job.kwargs):
+        return {}
+    names = get_name_columns(job.trace_context, record_names(task, args, kwargs))
+    return {"args": args, "kwargs": kwargs, **names}
 
 
 def apply_names(

@@ -13,6 +13,8 @@ from django_leasequeue import Dedup
 from django_leasequeue.checks.tables import find_argument_mismatches
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import claim, row
 from tests.support.typed_values import Action, Color, OldAction, deploy
@@ -119,6 +121,22 @@ def test_new_arguments_bring_their_names(how):
         Job.objects.settle([(run, Succeeded("null")) for run in claimed])
         assert run_all() == [repr(Action.DELETE)]
     assert "headers" in row(job)["trace_context"]
+
+
+@pytest.mark.server
+def test_job_keeps_its_member_beside_that_of_its_rerun():
+    dedup = Dedup("close", replace=True, rerun=True)
+    with deploy(OldAction, dedup=dedup) as task:
+        job = task.dispatch(OldAction.ARCHIVE).job
+    with deploy(Action, dedup=dedup) as task:
+        claim()
+        task.dispatch(Action.DELETE)
+        job.refresh_from_db()
+        found = [
+            rebuild_arguments(registry.get(job.task), args, {}, job.trace_context)[0]
+            for args in (job.args, job.next_args)
+        ]
+    assert found == [[Action.ARCHIVE], [Action.DELETE]]
 
 
 def test_keys_follow_the_name_in_a_change():
