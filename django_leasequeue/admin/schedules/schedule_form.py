@@ -21,6 +21,7 @@ from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import editing, firing
+from django_leasequeue.schedules.arguments import add_names
 from django_leasequeue.schedules.declarations import get_definition_digest
 from django_leasequeue.schedules.times import CRON, expand_cron_shortcut
 from django_leasequeue.schedules.warnings import reject_mistakes
@@ -231,6 +232,11 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             self.add_error("task", text % {"name": task.name})
         else:
             firing.validate_schedule(schedule)
+            # Raises if the edit would give the number of a removed member a new meaning.
+            edited = {
+                name: values[name] for name in values if name in self.changed_data
+            }
+            add_names(self.instance, edited)
             reject_mistakes(schedule, self.instance if self.instance.pk else None)
 
     def validate_unique(self) -> None:

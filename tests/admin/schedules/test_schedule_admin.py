@@ -99,6 +99,19 @@ def test_form_follows_a_renumbered_member(admin_client, edited, expected):
         assert [run.job.result for run in run_jobs()] == [repr(expected)]
 
 
+def test_form_gives_a_removed_member_no_new_meaning(admin_client):
+    with deploy(OldAction) as task:
+        add_schedule(admin_client, task=task.name, args="[Action(1)]")
+    url = schedule_url(Schedule.objects.get())
+    data = schedule_form_data(task=task.name, args="[Action(1)]")
+    with deploy(Action):
+        response = admin_client.post(url, data | {"kwargs": '{"note": 1}'})
+        assert "Action no longer has" in form_errors(response.content.decode())
+        assert admin_client.post(url, data | {"args": "[Action(2)]"}).status_code == 302
+        Schedule.objects.all().run_now()
+        assert [run.job.result for run in run_jobs()] == [repr(Action.DELETE)]
+
+
 @pytest.mark.parametrize(
     "field, value, message",
     [
