@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext as _
 
-from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
+from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS, as_dedup
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.recurrence import (
@@ -93,6 +93,12 @@ def get_short_month_warnings(kind: str, expression: str) -> list[str]:
 
 def iter_option_warnings(schedule: "Schedule") -> Iterator[str]:
     """Yield a warning for each option of a schedule that another option cancels out."""
+    if schedule.missed == MISSED_ALL and schedule.overlap == OVERLAP_SKIP:
+        yield _(
+            'missed="all" runs only one of the missed ticks, because the others overlap '
+            'with its job. Set overlap="allow". To run the jobs one at a time, add a '
+            "concurrency key."
+        )
     if schedule.overlap != OVERLAP_SKIP and _has_constant_dedup_id(schedule):
         yield _(
             'overlap="allow" has no effect, because the schedule or its task has a dedup '
@@ -113,7 +119,10 @@ def _has_constant_dedup_id(schedule: "Schedule") -> bool:
             return False  # The Celery bridge has chosen the options.
     task = registry.find(schedule.task)
     # The Celery bridge, whose tasks have a `module`, allows overlap for all its schedules.
-    return bool(task and not task.module and task.dedup and not callable(task.dedup))
+    if task is None or task.module or callable(task.dedup):
+        return False
+    # A receiver of before_schedule may give each tick other values for the placeholders.
+    return (dedup := as_dedup(task.dedup)) is not None and "{" not in dedup.id
 
 
 def _iter_cron_warnings(expression: str) -> Iterator[str]:

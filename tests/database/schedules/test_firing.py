@@ -105,6 +105,12 @@ def test_missed_all_runs_ticks_up_to_the_cap(caplog):
     assert f"{nth_tick(schedule, 1)} to before {nth_tick(schedule, 176)}" in message
 
 
+def test_put_accepts_overlap_with_a_placeholder_in_the_dedup_id():
+    with temporary_task(lambda day="": None, name="sync", dedup="sync:{day}") as task:
+        schedule = Schedule.objects.put("s", task, every(hours=1), overlap="allow")
+        assert schedule.warnings() == []
+
+
 def test_put_refuses_missed_all_without_overlap(caplog):
     rule = every(hours=1, missed="all", **ADD_ARGS)
     Schedule.objects.put("s", "tests.tasks.add", rule, overlap="allow")

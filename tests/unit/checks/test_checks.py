@@ -419,6 +419,11 @@ def get_messages(check, **options):
             {"schedule": every(days=1, dedup="x")},
         ),
         (
+            {"schedule": every(days=1, missed="all")},
+            'Set overlap="allow"',
+            {"schedule": every(days=1, missed="all", overlap="allow")},
+        ),
+        (
             {"schedule": every(days=1, cap=3)},
             "cap has no effect",
             {"schedule": every(days=1, cap=3, missed="all", overlap="allow")},
@@ -431,12 +436,6 @@ def test_e211_option_without_effect(settings, options, text, cure):
         [message] = get_messages(tasks.check_ineffective_options, **options)
     assert "E211" in message and text in message
     assert get_messages(tasks.check_ineffective_options, **options | cure) == []
-
-
-def test_e205_missed_all_without_overlap():
-    rule = every(days=1, missed="all")
-    [message] = get_messages(tasks.check_schedules, schedule=rule)
-    assert "E205" in message and 'Set overlap="allow"' in message
 
 
 @pytest.mark.parametrize("is_per_queue", [False, True])
