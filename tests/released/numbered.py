@@ -39,7 +39,8 @@ def put(path):
 
 
 def make_due():
-    past = Schedule.objects.get(name="s").created_at - timedelta(minutes=90)
+    # Each call gives another tick, since a schedule has only one job for each.
+    past = Schedule.objects.get(name="s").created_at - timedelta(minutes=70)
     Schedule.objects.filter(name="s").update(
         created_at=past, since=past, next_tick=past, last_tick=None
     )
