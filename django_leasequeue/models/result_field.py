@@ -38,10 +38,10 @@ class ResultDescriptor(DeferredAttribute):
 
     # Without this method, Python would skip __get__() once the value is loaded.
     def __set__(self, instance: Model, value: Any) -> None:
-        instance.__dict__[self.field.attname] = value
+        vars(instance)[self.field.attname] = value
 
     def __delete__(self, instance: Model) -> None:
-        del instance.__dict__[self.field.attname]
+        del vars(instance)[self.field.attname]
 
 
 class ResultField(JSONTextField):

@@ -13,6 +13,8 @@ arguments have any other form. A value without recorded names is taken as it is.
 from __future__ import annotations
 
 from enum import Enum, Flag
+from functools import reduce
+from operator import or_
 from typing import TYPE_CHECKING, Any
 
 from django_leasequeue.fields import decode_json_column
@@ -116,10 +118,7 @@ def _get_names(value: AnnotatedValue, cls: Any) -> list[str]:
 def _look_up(names: list[str], value: AnnotatedValue, cls: Any) -> Any:
     """Return what the class now stores for the value that had these names."""
     if issubclass(cls, Enum):
-        member = cls[names[0]]
-        for name in names[1:]:
-            member |= cls[name]
-        return member.value
+        return reduce(or_, (cls[name].value for name in names))
     items = dict(zip(names, value.value, strict=True))
     if items.keys() != set(getattr(cls, "_fields", ())):
         raise KeyError("The fields differ.")
