@@ -30,7 +30,11 @@ class Reply:
 
     def is_abandoned(self):
         """Return whether the client has closed the connection."""
-        return bool(select.select([self.connection], [], [], 0)[0])
+        try:
+            return bool(select.select([self.connection], [], [], 0)[0])
+        except (OSError, ValueError):
+            # A write has failed for that reason, and the server has closed its own end.
+            return self.connection.fileno() == -1
 
 
 class ModelServer(ThreadingHTTPServer):
