@@ -18,41 +18,39 @@ if TYPE_CHECKING:
 _PREFIX = "names:"
 
 
-def get_arguments(schedule: Schedule) -> tuple[Any, Any]:
-    """Return a schedule's args and kwargs with the numbers and positions of today's code.
+def get_arguments(
+    schedule: Schedule, args: Any = None, kwargs: Any = None, task: str | None = None
+) -> tuple[Any, Any]:
+    """Return a schedule's args and kwargs, renumbered and reordered for the running code.
 
-    Raise TypeError if a name no longer exists.
+    `args`, `kwargs` and `task` replace the schedule's own. Raise TypeError if an argument
+    that isn't replaced has an enum member or a field that no longer exists.
     """
-    return _apply_names(schedule, schedule.task, schedule.args, schedule.kwargs)
+    own_args = schedule.args if args is None else []
+    own_kwargs = schedule.kwargs if kwargs is None else {}
+    for entry in schedule.former:
+        if entry.startswith(_PREFIX) and (
+            found := registry.find(task or schedule.task)
+        ):
+            names = entry.removeprefix(_PREFIX)
+            own_args, own_kwargs = apply_names(found, own_args, own_kwargs, names)
+    return own_args if args is None else args, own_kwargs if kwargs is None else kwargs
 
 
 def add_names(schedule: Schedule, columns: dict[str, Any]) -> dict[str, Any]:
-    """Return a schedule's new column values, with names if its task or arguments are among them.
+    """Add the names of enum members and fields to a schedule's new column values.
 
-    Raise TypeError if an argument that isn't replaced has a name that no longer exists.
+    Raise TypeError as get_arguments() does.
     """
     if not columns.keys() & {"task", "args", "kwargs"}:
         return columns
     task_name = columns.get("task", schedule.task)
-    # The new names replace all old ones, so the remaining arguments need today's numbers.
-    args, kwargs = _apply_names(
-        schedule,
-        task_name,
-        [] if "args" in columns else schedule.args,
-        {} if "kwargs" in columns else schedule.kwargs,
+    # The new names replace all old ones, so unchanged arguments must be renumbered too.
+    args, kwargs = get_arguments(
+        schedule, columns.get("args"), columns.get("kwargs"), task_name
     )
-    columns = {"args": args, "kwargs": kwargs} | columns
     former = [entry for entry in schedule.former if not entry.startswith(_PREFIX)]
     task = registry.find(task_name)
-    if task and (names := record_names(task, columns["args"], columns["kwargs"])):
+    if task and (names := record_names(task, args, kwargs)):
         former.append(_PREFIX + json.dumps(names))
-    return columns | {"former": former}
-
-
-def _apply_names(
-    schedule: Schedule, task_name: str, args: Any, kwargs: Any
-) -> tuple[Any, Any]:
-    for entry in schedule.former:
-        if entry.startswith(_PREFIX) and (task := registry.find(task_name)):
-            return apply_names(task, args, kwargs, entry.removeprefix(_PREFIX))
-    return args, kwargs
+    return columns | {"args": args, "kwargs": kwargs, "former": former}

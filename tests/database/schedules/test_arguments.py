@@ -11,7 +11,7 @@ from django_leasequeue.testing import run_jobs
 from tests.support.scheduling import INTERVAL, database_now, fire_schedule, put_schedule
 from tests.support.typed_values import Action, OldAction, deploy
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
 OldPair, Pair = namedtuple("Pair", "a b"), namedtuple("Pair", "b a")
 
@@ -62,6 +62,14 @@ def test_missing_name_creates_no_job(fire):
     with deploy(Action), pytest.raises(TypeError, match="Action no longer has"):
         fire()
     assert not Job.objects.exists()
+
+
+def test_run_now_replaces_an_argument_whose_name_is_missing():
+    with deploy(OldAction) as task:
+        put_schedule(task=task, args=[OldAction.WARN])
+    with deploy(Action):
+        Schedule.objects.all().run_now(args=[Action.DELETE])
+        assert run_all() == [repr(Action.DELETE)]
 
 
 @pytest.mark.parametrize("old", [OldAction.WARN, OldAction.ARCHIVE])
