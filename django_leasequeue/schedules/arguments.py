@@ -1,7 +1,8 @@
 """Keep the meaning of a schedule's arguments when a deploy renumbers or reorders them.
 
-The names of tasks/values/names.py are an entry of `Schedule.former`. Processes of 0.6.0
-ignore an unknown entry there, but refuse to fire a schedule with an unknown option.
+A schedule stores the names of its enum members and named tuples' fields, as a job does (see
+tasks/values/names.py). They are in `Schedule.former`, because processes of 0.6.0 ignore an
+unknown entry there, but refuse to fire a schedule with an unknown option.
 """
 
 from __future__ import annotations

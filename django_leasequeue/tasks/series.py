@@ -94,7 +94,7 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
     # only its arguments need validating. None turns this shortcut off.
     task: TaskOptions | None = None
     options = DEFAULT_OPTION_VALUES
-    # Whether the task's jobs record names, which depend on their arguments.
+    # Whether the task takes numbered enums or named tuples, whose names each job stores.
     is_numbered = False
     for spec in specs:
         try:

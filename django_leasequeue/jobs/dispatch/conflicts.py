@@ -49,7 +49,7 @@ def check_duplicate(
     elif (
         action.outcome is not DispatchOutcome.RERUN
         and duplicates.is_dispatched_by(holder)
-        # Such a job is meant to drop every duplicate, as of a page that links to itself.
+        # A window or until="removed" skips every duplicate, including the job's own.
         and not holds_dedup_id_once_finished(holder)
         and not _is_echo(prepared, holder)
     ):

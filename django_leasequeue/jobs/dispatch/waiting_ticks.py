@@ -47,7 +47,7 @@ def get_later_tick_columns(prepared: PreparedJob, holder: Job) -> dict[str, Any]
 
 
 def _has_changed_arguments(job: Job) -> bool:
-    """Return whether change() has given the job arguments that the tick's would undo."""
+    """Return whether change() has replaced the job's arguments."""
     return any(
         entry["kind"] == events.CHANGED and {"args", "kwargs"} & {*entry.get("was", ())}
         for entry in events.parse_events(job.events)

@@ -56,7 +56,7 @@ def get_name_columns(stored: Any, new: dict[str, Any] | None) -> dict[str, Any]:
 
 
 def get_renumbered_columns(task: TaskOptions, job: Job) -> dict[str, Any]:
-    """Return the columns that give a job's arguments today's numbers and positions."""
+    """Return the columns that renumber and reorder a job's arguments for the running code."""
     args, kwargs = apply_names(task, job.args, job.kwargs, job.trace_context)
     if (args, kwargs) == (job.args, job.kwargs):
         return {}
