@@ -1,6 +1,7 @@
 """Helpers that submit admin actions on jobs and parse the resulting pages."""
 
 import re
+from html import unescape
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
@@ -31,7 +32,8 @@ def request_action(client, action, *jobs, url=JOBS, **extra):
 def hidden_fields(html):
     """Return the hidden fields of the confirmation form as a dict."""
     form = html[html.index("leasequeue-confirm") :]
-    return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form))
+    fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)
+    return {name: unescape(value) for name, value in fields}
 
 
 def confirm_action(client, html, url=JOBS):

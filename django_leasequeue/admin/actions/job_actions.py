@@ -5,6 +5,7 @@ result. The confirmation form contains the job ids, so only the confirmed jobs a
 changed. `action_descriptions` defines the individual actions.
 """
 
+import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
@@ -50,6 +51,7 @@ from django_leasequeue.admin.base import (
     user_has_perm,
 )
 from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
+from django_leasequeue.admin.job_list.job_list import START_ID_VAR
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.actions.change import ChangeRequest
@@ -69,8 +71,9 @@ from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.workflows import dependencies, followers
 from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
-# Maximum number of jobs that one action changes. It equals the size limit of the job list.
-MAX_JOBS_PER_ACTION = 10_000
+# A larger selection is confirmed in parts of this size, so that no request times out. It
+# equals the size limit of the job list.
+MAX_JOBS_PER_CONFIRMATION = 10_000
 # Maximum number of entries in a summary: job ids in a result message, or rows in the
 # confirmation page's table of tasks.
 MAX_ITEMS_IN_SUMMARY = 20
@@ -175,6 +178,20 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """
         Job.objects.using(obj._state.db).filter(pk=obj.pk).remove()
 
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show the list or run an action. Then offer it for the rest of a large selection."""
+        response = super().changelist_view(request, extra_context)
+        rest = request.POST.get("rest")
+        is_done = "jobs" in request.POST and isinstance(response, HttpResponseRedirect)
+        if not (rest and is_done):
+            return response
+        next_request: Any = copy.copy(request)
+        next_request.GET, next_request.POST = QueryDict(rest), request.POST.copy()
+        del next_request.POST["jobs"]
+        return super().changelist_view(next_request, extra_context)
+
     def _handle_changelist_action(
         self, request: HttpRequest, queryset: QuerySet[Job], job_action: JobAction
     ) -> HttpResponse | None:
@@ -183,7 +200,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """
         form = None
         if "jobs" in request.POST:
-            ids = parse_job_ids(request.POST["jobs"], MAX_JOBS_PER_ACTION)
+            ids = parse_job_ids(request.POST["jobs"], MAX_JOBS_PER_CONFIRMATION)
             form = self._get_action_form(request, job_action, ids, request.POST)
             if self._validate_action_form(request, form):
                 # A job may have changed while the confirmation page was open, so skip
@@ -198,9 +215,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 self._run_action(request, job_action, ids, form, matching, errors)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
-        jobs_by_id, is_truncated, is_partial = self._fetch_selected_jobs(
-            request, queryset
-        )
+        jobs_by_id, rest = self._fetch_selected_jobs(request, queryset)
+        # The next part of a large selection keeps the values that the user has entered.
+        data = request.POST if "rest" in request.POST else None
         unnamed = find_unnamed_cancelled_ids(request, job_action, jobs_by_id)
         ids = [pk for pk in jobs_by_id if pk not in unnamed]
         outdated = find_outdated_ids(job_action, {i: jobs_by_id[i].status for i in ids})
@@ -210,9 +227,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
             request,
             job_action,
             jobs_by_id,
-            form=form or self._get_action_form(request, job_action, [*jobs_by_id]),
-            is_truncated=is_truncated,
-            is_partial=is_partial,
+            form=form
+            or self._get_action_form(request, job_action, [*jobs_by_id], data),
+            rest=rest,
             skipped=skipped,
             back_url=request.get_full_path(),
             hidden_fields={
@@ -228,8 +245,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _fetch_selected_jobs(
         self, request: HttpRequest, queryset: QuerySet[Job]
-    ) -> tuple[dict[int, Any], bool, bool]:
-        """Return the jobs selected in the list by id, and the flags of _render_confirmation()."""
+    ) -> tuple[dict[int, Any], str]:
+        """Return the first part of the list's selection by id, and the rest's query string.
+
+        The string is empty if no further job can match.
+        """
         if request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
             # Fetch the selected jobs by id instead of repeating the text search, which
             # has a time limit and might stop before it finds them.
@@ -237,15 +257,17 @@ class JobActionsAdmin(ReadOnlyAdmin):
             queryset = self.get_queryset(request).filter(pk__in=selected_ids)
         changelist = getattr(queryset, "changelist", None)
         columns = ("pk", "status", "claims", "task", "queue", "current_wait")
-        rows = list(
-            queryset.values_list(*columns, named=True)[: MAX_JOBS_PER_ACTION + 1]
-        )
-        return (
-            {row.pk: row for row in rows[:MAX_JOBS_PER_ACTION]},
-            len(rows) > MAX_JOBS_PER_ACTION
-            or bool(changelist and changelist.is_truncated),
-            bool(changelist and changelist.continue_search_url),
-        )
+        limit = MAX_JOBS_PER_CONFIRMATION
+        rows = list(queryset.values_list(*columns, named=True)[: limit + 1])
+        if "jobs" in request.POST:  # The form was invalid, and is shown again.
+            rest = request.POST.get("rest", "")
+        elif len(rows) > limit:
+            params = request.GET.copy()
+            params[START_ID_VAR] = str(rows.pop().pk)
+            rest = params.urlencode()
+        else:
+            rest = (changelist and changelist.continue_search_url) or ""
+        return {row.pk: row for row in rows}, rest.removeprefix("?")
 
     # --- Actions on a job's page
 
@@ -353,20 +375,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
         *,
         form: ActionForm | None,
         back_url: str,
-        is_truncated: bool = False,
-        is_partial: bool = False,
+        rest: str = "",
         skipped: Mapping[int, Any] | None = None,
         subtitle: Job | None = None,
         hidden_fields: dict[str, Any] | None = None,
     ) -> TemplateResponse:
         """Render the confirmation page, which shows what the action would do to the jobs.
 
-        Two flags make the page warn that the selection is incomplete:
-
-        - `is_truncated`: more jobs match than one action can include.
-        - `is_partial`: the search covered only part of the table, so more jobs may
-          match.
-
+        `rest` is the query string of the list's jobs that the next page will offer.
         `skipped` describes the effect on each job that is left out despite its status.
         """
         skipped = skipped or {}
@@ -408,8 +424,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "suspended_warning": job_action is RUN_NOW_ACTION
             and _get_suspended_jobs_warning(jobs_by_id.values()),
             "form": form,
-            "truncated_count": len(jobs_by_id) if is_truncated else None,
-            "is_partial": is_partial,
+            "rest": rest,
             "task_counts": [
                 (display.truncate_name(task), display.truncate_name(queue), count)
                 for (task, queue), count in task_counts[:MAX_ITEMS_IN_SUMMARY]

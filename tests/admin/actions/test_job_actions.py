@@ -13,9 +13,8 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
 
-from django_leasequeue.admin import JobAdmin
+from django_leasequeue.admin import JobAdmin, base
 from django_leasequeue.admin.actions import job_actions
-from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.action_requests import (
@@ -381,24 +380,34 @@ def test_action_on_missing_job(admin_client):
 # --- Limits
 
 
-def test_select_across_is_limited(admin_client, monkeypatch):
-    """Selecting all jobs acts on a limited number and says that more remain."""
-    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_ACTION", 5)
-    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
-    jobs = JobFactory.create_batch(7)
-    done_before = JobFactory(succeeded=True)
-    everything = {"select_across": "1", "url": f"{JOBS}?status__exact=pending"}
-    html = request_action(admin_client, "cancel", jobs[0], **everything)
-    assert confirmation_rows(html)[0][:2] == ["Pending", "5"]
-    assert "Only the first 5 jobs of the list are included." in html
-    assert hidden_fields(html)["jobs"] == ",".join(str(job.pk) for job in jobs[:1:-1])
-    assert "5 jobs were cancelled." in confirm_action(admin_client, html)
-    assert list(Job.objects.pending().order_by("pk")) == jobs[:2]
-    html = request_action(admin_client, "cancel", jobs[0], **everything)
-    assert "Only the first" not in html
-    assert "2 jobs were cancelled." in confirm_action(admin_client, html)
-    assert done_before.status == "succeeded"
+@pytest.mark.server
+@pytest.mark.parametrize("query", ["", "?o=1", "?status__exact=pending", "?q=add"])
+def test_select_all_goes_through_every_part(admin_client, monkeypatch, query):
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 3)
+    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_CONFIRMATION", 3)
+    jobs, url = JobFactory.create_batch(7), JOBS + query
+    html = request_action(admin_client, "modify", jobs[0], url=url, select_across="1")
+    # An invalid value must not lose the remaining parts.
+    html = admin_client.post(url, hidden_fields(html) | {"priority": "x"}).text
+    for changed in (3, 6, 7):
+        assert ("the next part is shown" in html) == (changed < 7)
+        data = hidden_fields(html) | {"priority": "5"}
+        html = admin_client.post(url, data, follow=True).text
+        assert Job.objects.filter(priority=5).count() == changed
+        if changed < 7:
+            assert "3 jobs were changed." in html
+            assert 'name="priority" value="5"' in html
+    assert "leasequeue-confirm" not in html
     assert len(log_entries()) == 7
+
+
+@pytest.mark.parametrize("action", ["retry", "resume", "remove"])
+def test_every_action_goes_through_every_part(admin_client, monkeypatch, action):
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 2)
+    jobs, url = JobFactory.create_batch(3, failed=True), f"{JOBS}?status__exact=failed"
+    html = request_action(admin_client, action, jobs[0], url=url, select_across="1")
+    confirm_action(admin_client, confirm_action(admin_client, html, url), url)
+    assert "failed" not in job_statuses()
 
 
 def test_maximum_number_of_ids_fits_in_form(admin_client):

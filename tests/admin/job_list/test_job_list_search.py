@@ -62,12 +62,12 @@ def test_search_stops_at_time_limit(admin_client, monkeypatch):
         assert listed_ids(admin_client, query) == [near.pk]
         assert "Continue the search" in page(admin_client, JOBS + query)
     url = JOBS + queries[0]
-    assert "more may match" in request_action(
+    assert "the next part" in request_action(
         admin_client, "cancel", near, url=url, select_across="1"
     )
     html = request_action(admin_client, "cancel", far, url=url)
     assert hidden_fields(html)["jobs"] == str(far.pk)
-    assert "more may match" not in html
+    assert "the next part" not in html
 
 
 def test_confirmation_lists_tasks_and_notes_truncation(admin_client, monkeypatch):
@@ -77,7 +77,7 @@ def test_confirmation_lists_tasks_and_notes_truncation(admin_client, monkeypatch
         html = request_action(
             admin_client, "cancel", job, url=JOBS + query, select_across="1"
         )
-        assert "Only the first 2" in html
+        assert "the next part" in html
         assert "add</th><td>mail</td><td>2</td>" in html
 
 
