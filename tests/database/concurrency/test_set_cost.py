@@ -230,6 +230,38 @@ def test_key_that_the_job_lacks_starts_no_thread(writer):
     assert writer._thread is None
 
 
+def fail_to_compute(key):
+    raise LookupError
+
+
+@pytest.mark.parametrize(
+    ("of_job", "of_task", "is_refused"),
+    [
+        (tokens(1, "tokens:7"), None, False),
+        (tokens(1), None, True),
+        ([], tokens(1), True),
+        (tokens(1), lambda key: tokens(1, "other"), True),
+        # The job is older than the rate.
+        (tokens(1), tokens(1, "{key}"), False),
+        (tokens(1), lambda key: tokens(1, key), False),
+        (tokens(1), fail_to_compute, False),
+        # There is no budget to exceed.
+        (None, lambda key: None, False),
+    ],
+)
+def test_key_that_neither_job_nor_task_has_is_refused(of_job, of_task, is_refused):
+    def ask(context, key):
+        try:
+            context.set_cost(key, 5)
+        except ValueError as error:
+            return str(error)
+
+    with temporary_task(ask, takes_context=True, rate=of_task) as task:
+        job = task.using(rate=of_job).dispatch("tokens:7").job
+        run_jobs()
+    assert ("no rate with the key 'tokens:7'. Use" in str(job.wait(0))) == is_refused
+
+
 def test_report_during_a_write_is_stored_next(writer):
     job = start(100)
     with paused(progress_writer, "store_costs", after=True) as pause:
