@@ -25,6 +25,7 @@ from django_leasequeue.concurrency.limit_keys import (
 from django_leasequeue.fields import TaskNameField
 from django_leasequeue.live_limits import periods
 from django_leasequeue.live_limits.task_keys import get_task_names
+from django_leasequeue.queues.kept_pauses import forget_pause, set_pause
 from django_leasequeue.queues.queue_pauses import (
     RETRY_SECONDS,
     clean_pause_end,
@@ -119,18 +120,22 @@ def pause(
     }
     ends_sooner = Q(paused_until__isnull=True) | Q(paused_until__lt=end)
     update = partial(_update, rows, name, None, ends_sooner, values, by)
-    if update():
-        return True
-    _create_row(rows, name, None, task)
-    return update()
+
+    def write() -> bool:
+        if update():
+            return True
+        _create_row(rows, name, None, task)
+        return update()
+
+    return set_pause(table, name, write)
 
 
 def resume(rows: QuerySet[Job], key: object, by: str) -> bool:
     """End the key's pause. Return False if it wasn't paused."""
     values = {"paused_at": None, "paused_until": None, "wake_at": db.DatabaseNow()}
-    resumed = [
-        _update(rows, name, None, IS_PAUSED, values, by) for name in resolve_key(key)
-    ]
+    names = list(resolve_key(key))
+    forget_pause(limit_keys_queryset(rows), names[0])
+    resumed = [_update(rows, name, None, IS_PAUSED, values, by) for name in names]
     return any(resumed)
 
 

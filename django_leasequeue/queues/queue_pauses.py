@@ -25,6 +25,7 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.queues.kept_pauses import forget_pause, set_pause
 from django_leasequeue.queues.queue_selection import truncate_for_column
 from django_leasequeue.tasks.time_arguments import clean_end_time
 
@@ -107,15 +108,19 @@ def pause(
         )
         paused.update(paused_at=since, paused_until=end, resumed_at=None, resumed_by="")
     changeable = rows.filter(Q(paused_at__isnull=True) | ends_sooner, name=name)
-    if _update_queue_row(changeable, paused):
-        return True
-    # The queue is either paused already or has no row yet. Another process may create
-    # the row concurrently, so ignore conflicts and let the second UPDATE decide.
-    create_row = partial(
-        rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True
-    )
-    db.retry_transient(rows.db, RETRY_SECONDS, create_row)
-    return _update_queue_row(changeable, paused)
+
+    def write() -> bool:
+        if _update_queue_row(changeable, paused):
+            return True
+        # The queue is either paused already or has no row yet. Another process may create
+        # the row concurrently, so ignore conflicts and let the second UPDATE decide.
+        create_row = partial(
+            rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True
+        )
+        db.retry_transient(rows.db, RETRY_SECONDS, create_row)
+        return _update_queue_row(changeable, paused)
+
+    return set_pause(rows, name, write)
 
 
 def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
@@ -129,6 +134,7 @@ def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
         "resumed_at": db.DatabaseNow(),
         "resumed_by": clean_text(rows, "resumed_by", by, argument="by"),
     }
+    forget_pause(rows, name)
     row = rows.filter(name=name)
     was_paused = _update_queue_row(row.filter(IS_PAUSED), resumed)
     # If all workers are of an earlier release, nothing else clears a pause that has ended.

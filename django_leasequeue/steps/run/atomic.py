@@ -16,6 +16,7 @@ from django_leasequeue import clock
 from django_leasequeue.db.errors import is_retryable
 from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.exceptions import JobRunAborted, JobTimeout
+from django_leasequeue.queues.kept_pauses import keep_pauses
 from django_leasequeue.steps.records import (
     CompletedStep,
     delete_inherited_steps,
@@ -25,6 +26,7 @@ from django_leasequeue.steps.run.generators import call_sync, run_generator_bloc
 from django_leasequeue.steps.run.results import serialize_result
 from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.reporting.log import log_job_message, logger
+from django_leasequeue.worker.run.outcome_rules import is_snooze_or_retry
 from django_leasequeue.worker.run.transaction_renewal import renew_lease_if_due
 
 if TYPE_CHECKING:
@@ -82,7 +84,7 @@ class _Transaction:
 
     def run(self, call: Callable[[], Any]) -> None:
         started_at = clock.now()
-        with read_committed_transaction(self.using):
+        with keep_pauses(is_snooze_or_retry), read_committed_transaction(self.using):
             # This callback runs before those of the function, which may raise.
             transaction.on_commit(self._on_commit, using=self.using)
             value = call()

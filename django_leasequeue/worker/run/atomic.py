@@ -5,7 +5,8 @@ READ COMMITTED. With snapshot isolation, storing the outcome would fail, since l
 renewals update the job's row while the task runs.
 
 Any outcome other than success, including Snooze and Retry, rolls back the task's
-writes. That outcome is stored afterwards, as for any other task.
+writes. That outcome is stored afterwards, as for any other task. So are the pauses that
+the task has set before it raised Snooze or Retry.
 """
 
 import random
@@ -25,6 +26,7 @@ from django_leasequeue.jobs.leases.settle import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
+from django_leasequeue.queues.kept_pauses import keep_pauses
 from django_leasequeue.tasks import origins
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.worker.connections.job_connections import JobConnections
@@ -101,6 +103,7 @@ class AtomicTaskRun:
             with (
                 ExitForkedProcesses(),
                 origins.dispatched_by(origins.format_job_origin(self.job.id)),
+                keep_pauses(lambda _: self.lifecycle.has_raised_snooze_or_retry),
                 read_committed_transaction(self.using),
                 # Watch for a hung thread only until just before the commit. The commit
                 # runs triggers and on_commit() callbacks, which may take any length of
