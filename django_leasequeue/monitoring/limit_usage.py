@@ -4,7 +4,7 @@ Waiting jobs are counted from their own rows. The entries of a waiting line outl
 cancel, and a job with several limits needn't be in the line of each.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -21,6 +21,7 @@ from django_leasequeue.concurrency import (
 )
 from django_leasequeue.concurrency.backlog import estimate_last_start
 from django_leasequeue.concurrency.limit_keys import (
+    ATTACHED_KEY_LIMIT,
     FOREVER,
     IS_ACTIVE,
     IS_PAUSED,
@@ -48,7 +49,8 @@ MAX_ROWS_TO_READ = 100_000
 # The number of the newest jobs that are searched for the value of an idle limit.
 _MAX_RECENT_JOBS = 1000
 # `limits` is read as text, so that equal values are parsed only once.
-_LIMIT_COLUMNS = (
+_JOB_COLUMNS = (
+    "task",
     "concurrency_key",
     "concurrency_limit",
     ExpressionWrapper(F("limits"), TextField()),
@@ -122,7 +124,7 @@ def read_limits(
     An exact match comes first, then the paused keys, then those with the most waiting
     jobs. A limit that is neither paused nor overridden needs `min_waiting` waiting jobs.
     """
-    reader = _Reader(using)
+    search, reader = search.strip(), _Reader(using)
     reader.read()
     paused, overridden, term = reader.paused, reader.overridden, search.casefold()
     name = search.removeprefix(TASK_KEY_PREFIX)
@@ -166,7 +168,8 @@ class _Reader:
         self.overridden: set[tuple[str, float | None]] = set()
         # The NAME of each paused or overridden key "task:NAME".
         self.task_names: dict[str, str] = {}
-        self.running_by_task = Counter[str]()
+        # Those keys by each name of their task.
+        self.keys_by_task: dict[str, set[str]] = defaultdict(set)
 
     def read(self) -> None:
         changes = limit_keys_queryset(self.jobs).filter(IS_ACTIVE)
@@ -182,6 +185,9 @@ class _Reader:
             if limit:
                 self.overridden.add((key, per))
                 self._get(key, per)
+        for key, task in self.task_names.items():
+            for name in get_task_names(task):
+                self.keys_by_task[name].add(key)
         with db.force_index_scans(self.jobs.db):
             self._count_waiting_jobs()
             self._count_running_jobs()
@@ -217,12 +223,8 @@ class _Reader:
                 usage.usage = RateWindow(stored, usage.per, now).usage
                 if self.is_complete:
                     usage.through_at = _estimate_last_start(usage, stored, self.now)
-                continue
-            task = self.task_names.get(usage.key)
-            if task and (usage.task or registry.find(task)):
-                # This includes the jobs that started before the key was attached.
-                counts = [self.running_by_task[name] for name in get_task_names(task)]
-                usage.task, usage.usage = task, sum(counts)
+            elif (task := self.task_names.get(usage.key)) and registry.find(task):
+                usage.task = task
 
     def _count_waiting_jobs(self) -> None:
         for_slot = self.jobs.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
@@ -236,42 +238,53 @@ class _Reader:
             for_slot.order_by("concurrency_key", "queue", *CLAIM_ORDER),
             in_line.order_by("suspect", "queue", "priority", *LANE_ORDER),
         ):
-            rows = self._fetch(jobs.values_list(*_LIMIT_COLUMNS))
-            for limits, count in _group_by_limits(rows):
+            rows = self._fetch(jobs.values_list(*_JOB_COLUMNS))
+            for limits, count in self._group_by_limits(rows):
                 # A paused job doesn't compete for its other limits.
                 paused = [limit for limit in limits if limit.key in self.paused]
                 for limit in paused or limits:
-                    if usage := self._record(limit):
-                        usage.costs[limit.cost] += count
+                    self._record(limit).costs[limit.cost] += count
 
     def _count_running_jobs(self) -> None:
         jobs = scan_running_jobs(self.jobs, processing_until__gt=db.DatabaseNow())
-        rows = self._fetch(jobs.values_list("task", *_LIMIT_COLUMNS))
-        self.running_by_task.update(row[0] for row in rows)
-        for limits, count in _group_by_limits(row[1:] for row in rows):
+        rows = self._fetch(jobs.values_list(*_JOB_COLUMNS))
+        for limits, count in self._group_by_limits(rows):
             for limit in limits:
-                if usage := self._record(limit):
-                    usage.usage += count
+                self._record(limit).usage += count
 
     def _read_recent_limits(self) -> None:
         """Take the values of the limits without a waiting or running job from other jobs."""
-        newest = self.jobs.order_by("-pk").values_list(*_LIMIT_COLUMNS)
-        for limits, _ in _group_by_limits(newest[:_MAX_RECENT_JOBS]):
+        newest = self.jobs.order_by("-pk").values_list(*_JOB_COLUMNS)
+        for limits, _ in self._group_by_limits(newest[:_MAX_RECENT_JOBS]):
             for limit in limits:
                 usage = self.found.get((limit.key, limit.per))
                 if usage and not usage.own_limits:
                     self._record(limit)
 
-    def _record(self, limit: Limit) -> LimitUsage | None:
-        """Note a job's limit. Return None for a task's key that no longer applies."""
-        if not is_attached(limit):
-            usage = self._get(limit.key, limit.per)
+    def _group_by_limits(
+        self, rows: Iterable[Any]
+    ) -> Iterator[tuple[list[Limit], int]]:
+        """Yield (limits, number of jobs), given the _JOB_COLUMNS of each job.
+
+        A task's key applies to all of its jobs, whether or not a claim has attached it.
+        """
+        for (task, key, limit, text), count in Counter(rows).items():
+            stored = [] if key is None else [Limit(key, limit or 1)]
+            if text is not None:
+                stored = parse_limits(decode_json_column(text))
+            limits = [limit for limit in stored if not is_attached(limit)]
+            own_keys = {limit.key for limit in limits if limit.per is None}
+            for task_key in self.keys_by_task[task] - own_keys:
+                limits.append(Limit(task_key, ATTACHED_KEY_LIMIT))
+            yield limits, count
+
+    def _record(self, limit: Limit) -> LimitUsage:
+        """Note a job's limit, and return its state."""
+        usage = self._get(limit.key, limit.per)
+        if is_attached(limit):
+            usage.task = self.task_names[limit.key]
+        else:
             usage.own_limits.add(limit.limit)
-            return usage
-        if limit.key not in self.task_names:
-            return None
-        usage = self._get(limit.key, None)
-        usage.task = self.task_names[limit.key]
         return usage
 
     def _get(self, key: str, per: float | None) -> LimitUsage:
@@ -283,15 +296,6 @@ class _Reader:
         found = list(rows[: MAX_ROWS_TO_READ + 1])
         self.is_complete &= len(found) <= MAX_ROWS_TO_READ
         return found[:MAX_ROWS_TO_READ]
-
-
-def _group_by_limits(rows: Iterable[Any]) -> Iterator[tuple[list[Limit], int]]:
-    """Yield (limits, number of jobs), given the _LIMIT_COLUMNS of each job."""
-    for (key, limit, text), count in Counter(rows).items():
-        if text is not None:
-            yield parse_limits(decode_json_column(text)), count
-        elif key is not None:
-            yield [Limit(key, limit or 1)], count
 
 
 def _estimate_last_start(

@@ -14,6 +14,7 @@ from tests.support.job_rows import (
     settle_with_retry,
     temporary_task,
 )
+from tests.support.live_limits import start
 from tests.support.many_jobs import analyze, insert_copies
 from tests.support.query_plans import capture_query_plans
 from tests.tasks import add
@@ -136,6 +137,22 @@ def test_task_key_is_listed_as_a_task_while_it_applies():
     LimitKey.objects.reset(add)
     LimitKey.objects.resume(add)
     assert key not in [row[0] for row in summarize()]
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("count", [4, 200])
+def test_paused_task_counts_the_jobs_that_already_wait_for_a_rate(count):
+    dispatch(2 + count, rate=TOKENS)
+    start()
+    key = f"task:{add.name}"
+    LimitKey.objects.override(add, 5)
+    assert summarize() == [
+        (key, "task", 5, 2, count),
+        ("tokens", "rate", 100, 80, count),
+    ]
+    LimitKey.objects.pause(add)
+    assert summarize() == [(key, "task", 5, 2, count), ("tokens", "rate", 100, 80, 0)]
+    assert not any(usage.through_at for usage in read().limits)
 
 
 def test_key_of_a_user_stays_ordinary():
