@@ -5,6 +5,7 @@ or the override, and claims read it whenever they lock the limit. They never wai
 that row, so a caller's open transaction stalls no claim.
 
 - changes.py writes the rows.
+- key_checks.py refuses a key that is mistyped.
 - periods.py finds the limit that an override refers to.
 - task_keys.py makes the jobs of a task obey the task's key.
 - wakeups.py unblocks the waiting jobs after a change.

@@ -24,6 +24,7 @@ from django_leasequeue.concurrency.limit_keys import (
 )
 from django_leasequeue.fields import TaskNameField
 from django_leasequeue.live_limits import periods
+from django_leasequeue.live_limits.key_checks import check_key, is_known_task
 from django_leasequeue.live_limits.task_keys import get_task_names
 from django_leasequeue.queues.kept_pauses import forget_pause, set_pause
 from django_leasequeue.queues.queue_pauses import (
@@ -68,25 +69,18 @@ def find_queue(key: object) -> str | None:
 
 
 def choose_period(
-    rows: QuerySet[Job], key: object, per: Duration | None, *, warn: bool = True
+    rows: QuerySet[Job], key: object, per: Duration | None
 ) -> float | None:
-    """Like periods.choose_period(), but for a task as well as a key."""
-    if find_queue(key) is None:
-        name = next(iter(resolve_key(key)))
-        _check_not_a_task_name(rows, name)
-        return periods.choose_period(rows, name, per, warn=warn)
+    """Like periods.choose_period(), but check the key, which may be a task."""
+    (name, task), *_ = resolve_key(key).items()
+    if not is_known_task(rows, task):
+        check_key(rows, name, task)
+        return periods.choose_period(rows, name, per)
     if per:
         raise ValueError(
             "A task's override limits how many of its jobs run at once, so it has no period."
         )
     return None
-
-
-def _check_not_a_task_name(rows: QuerySet[Job], key: str) -> None:
-    if registry.find(key) and not periods.find_known_periods(rows, key):
-        raise ValueError(
-            f"No job has the key {key!r}. To name the task, write {TASK_KEY_PREFIX + key!r}."
-        )
 
 
 def pause(
@@ -99,7 +93,8 @@ def pause(
     """Pause the key or extend its pause. Return False if that would change nothing."""
     table = limit_keys_queryset(rows)
     (name, task), *_ = resolve_key(key).items()
-    _check_not_a_task_name(rows, name)
+    if not is_known_task(rows, task):
+        check_key(rows, name, task)
     texts = {
         "paused_by": clean_text(table, "paused_by", by, argument="by"),
         "reason": clean_text(table, "reason", reason, argument="reason"),

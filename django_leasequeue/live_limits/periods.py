@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
+from django_leasequeue import db
 from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.concurrency import (
     Limit,
@@ -24,9 +25,9 @@ from django_leasequeue.concurrency import (
 )
 from django_leasequeue.concurrency.limit_keys import limit_keys_queryset
 from django_leasequeue.conf import conf, get_raw_queue_settings
+from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -35,28 +36,18 @@ if TYPE_CHECKING:
 _MAX_JOBS_TO_READ = 1000
 # A period may be rounded this much, so that 8.57 names the 8.571… seconds of Celery's "7/m".
 _PERIOD_TOLERANCE = 0.001
+# An argument is assumed to have no colon, brace, star or outer blank.
+_ARGUMENT_PATTERN = r"(?!\s)[^:{}*]*(?<!\s)"
 
 
-def choose_period(
-    rows: QuerySet[Job], key: str, per: Duration | None, *, warn: bool = True
-) -> float | None:
-    """Return the period of the limit to override. Raise ValueError if it is ambiguous.
+def choose_period(rows: QuerySet[Job], key: str, per: Duration | None) -> float | None:
+    """Return the period of the limit to override. Raise ValueError rather than guess it.
 
     `per` is the caller's argument: None to leave it open, or 0 for the concurrency key.
-    With `warn=False`, an unknown key causes no warning, and a period that a known key lacks
-    always raises ValueError.
     """
     known = find_known_periods(rows, key)
     if per is not None:
-        seconds = to_seconds(per, label="per")
-        try:
-            return match_period(key, seconds, known)
-        except ValueError:
-            # A function's limits are unknown until a job has them.
-            if not (warn and any(task.computed_limit_options for task in _get_tasks())):
-                raise
-        warn_at_caller("No recent job has this key with that period. Check `per`.")
-        return seconds or None
+        return match_period(key, per, known)
     if not known:
         overrides = limit_keys_queryset(rows).filter(key=key, limit__isnull=False)
         known = set(overrides.values_list("per", flat=True))
@@ -64,12 +55,12 @@ def choose_period(
         raise ValueError(
             f"The key {key!r} has several limits. Name one: {_describe(known)}."
         )
-    if warn and not known:
-        warn_at_caller(
-            "The limits of this key are unknown, so the override is taken to be for a "
-            "concurrency key. Pass per=0 to confirm that, or the period of its rate."
+    if not known:
+        raise ValueError(
+            f"No task, setting or recent job has the key {key!r}. If it is spelt right, "
+            "name its limit: a rate's period, such as per=60, or per=0 for a concurrency key."
         )
-    return next(iter(known), None)
+    return next(iter(known))
 
 
 def match_period(
@@ -92,7 +83,9 @@ def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     """Return the periods that tasks, settings and recent jobs give to a key."""
     lines = slots.waiting_lines_queryset(rows).filter(key=key)
     periods = {*lines.values_list("per", flat=True), *_iter_declared_periods(key)}
-    if slots.slots_queryset(rows).filter(key=key).exists():
+    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
+    waiting = db.force_index(waiting, db.AWAITS_SLOT_INDEX_NAME)
+    if slots.slots_queryset(rows).filter(key=key).exists() or waiting.exists():
         periods.add(None)
     newest = rows.order_by("-pk").values_list(*limits_to_column_values([]), named=True)
     return periods | {
@@ -128,11 +121,12 @@ def _iter_declared_periods(key: str) -> Iterator[float | None]:
 def _can_produce(template: str, key: str) -> bool:
     """Return whether a task's key, such as "tenant:{id}", can be formatted to `key`.
 
-    An argument is assumed to have no colon, and a template without fixed text matches no key.
+    A template without fixed text matches no key.
     """
     parts = list(Formatter().parse(template))
     pattern = "".join(
-        re.escape(text) + ("" if name is None else "[^:]*") for text, name, *_ in parts
+        re.escape(text) + ("" if name is None else _ARGUMENT_PATTERN)
+        for text, name, *_ in parts
     )
     return any(text for text, *_ in parts) and re.fullmatch(pattern, key) is not None
 

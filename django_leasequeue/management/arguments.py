@@ -3,7 +3,6 @@
 import sys
 from argparse import SUPPRESS, Action, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -166,22 +165,7 @@ def _as_argparse_type(parse: Callable[[str], T]) -> Callable[[str], T]:
     return convert
 
 
-def parse_pause_end(text: str) -> datetime | float:
-    """Parse a time, or a duration from now."""
-    if meaning := parsing.get_non_duration_meaning(text, may_be_time=True):
-        raise ValueError(
-            f"{text!r} could be {meaning} or a number of seconds. For a time, write "
-            f"2049-07-01T08:00; for seconds, write {text}s."
-        )
-    if parsing.is_duration(text):
-        return parsing.parse_duration(text)
-    try:
-        return parsing.parse_time(text)
-    except ValueError as error:
-        raise ValueError(f"{error} For a duration, write 15m or 2h.") from None
-
-
-parse_pause_end_argument = _as_argparse_type(parse_pause_end)
+parse_pause_end_argument = _as_argparse_type(parsing.parse_pause_end)
 parse_duration_argument = _as_argparse_type(parsing.parse_duration)
 parse_datetime_argument = _as_argparse_type(parsing.parse_time)
 parse_json_argument = _as_argparse_type(parsing.parse_json)

@@ -6,10 +6,10 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue.db.routing import get_other_database
 from django_leasequeue.live_limits.changes import find_queue, resolve_key
+from django_leasequeue.live_limits.key_checks import is_known_task
 from django_leasequeue.live_limits.periods import find_known_periods
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_protocol
-from django_leasequeue.tasks import registry
 
 OVERRIDE_NOTICE = gettext_lazy(
     "An override replaces the limits of all jobs with this key, and lasts until it is reset, "
@@ -18,7 +18,6 @@ OVERRIDE_NOTICE = gettext_lazy(
 # The first "protocol" in Worker.versions whose workers read LimitKey.
 _MIN_WORKER_PROTOCOL = 5
 _MAX_NAMED_WORKERS = 5
-_MAX_RECENT_JOBS = 1000
 
 
 def describe_old_workers(using: str) -> str:
@@ -40,10 +39,7 @@ def describe_unknown_key(jobs: QuerySet[Job], key: str) -> str:
     Raise ValueError for an invalid key.
     """
     (name, task), *_aliases = resolve_key(key).items()
-    recent_tasks = jobs.order_by("-pk").values_list("task", flat=True)
-    if task and (registry.find(task) or task in recent_tasks[:_MAX_RECENT_JOBS]):
-        return ""
-    if find_known_periods(jobs, name):
+    if is_known_task(jobs, task) or find_known_periods(jobs, name):
         return ""
     text = _(
         "No task, setting or recent job has the key “%(key)s”, so the change has no effect "

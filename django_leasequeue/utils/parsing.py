@@ -1,4 +1,4 @@
-"""Parse the times, durations and JSON that users enter in commands and in the admin.
+"""Parse the numbers, times, durations and JSON that users enter in commands and in the admin.
 
 Each parser raises ValueError for invalid input, or its subclass AmbiguousInput if the
 input has two plausible meanings.
@@ -19,6 +19,13 @@ from django_leasequeue.clock import to_seconds
 
 class AmbiguousInput(ValueError):
     """The input has two plausible meanings. The error message lists both."""
+
+
+def parse_whole_number(text: str) -> int:
+    """Parse digits, which may be grouped as commands print them: "1,000"."""
+    if not re.fullmatch(r"[0-9]+|[1-9][0-9]{0,2}(,[0-9]{3})+", text.strip()):
+        raise ValueError(f"{text!r} is not a whole number; write only digits.")
+    return int(text.replace(",", ""))
 
 
 # --- Durations
@@ -165,6 +172,21 @@ def parse_time(text: str) -> datetime:
     if not re.fullmatch(_ISO_DATE_PATTERN, text.strip().upper()):
         reject_ambiguous_local_time(value)
     return timezone.make_aware(value)
+
+
+def parse_pause_end(text: str) -> datetime | float:
+    """Parse a time, or a duration from now."""
+    if meaning := get_non_duration_meaning(text, may_be_time=True):
+        raise ValueError(
+            f"{text!r} could be {meaning} or a number of seconds. For a time, write "
+            f"2049-07-01T08:00; for seconds, write {text}s."
+        )
+    if is_duration(text):
+        return parse_duration(text)
+    try:
+        return parse_time(text)
+    except ValueError as error:
+        raise ValueError(f"{error} For a duration, write 15m or 2h.") from None
 
 
 def parse_iso(cls: type[date | time], text: str) -> Any:

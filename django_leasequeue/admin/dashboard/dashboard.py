@@ -30,8 +30,7 @@ from django_leasequeue.admin.base import (
 )
 from django_leasequeue.admin.dashboard.charts import ChartSpec, build_chart_context
 from django_leasequeue.admin.queues.queue_admin import (
-    get_posted_duration,
-    render_pause_reason_page,
+    confirm_and_pause,
     warn_about_global_pause,
 )
 from django_leasequeue.admin.queues.queue_rows import build_queue_rows
@@ -61,6 +60,7 @@ from django_leasequeue.utils.time_formats import (
     format_estimated_duration,
     format_local_time,
 )
+from django_leasequeue.utils.validation import check_queue_name
 
 # Seconds between automatic refreshes of the dashboard.
 REFRESH_INTERVAL_SECONDS = 5
@@ -80,14 +80,8 @@ class DashboardAdmin(ReadOnlyAdmin):
         """
         self._check_access(request, permission="summary")
         if request.method == "POST":
-            if "ask" in request.POST and user_has_perm(
-                request, "leasequeue.pause_queue"
-            ):
-                name = request.POST.get("queue", "")
-                fields = [("verb", "pause"), ("queue", name)]
-                return render_pause_reason_page(self, request, [name], fields)
-            self._pause_or_resume_queue(request)
-            return HttpResponseRedirect(self._url("dashboard"))
+            page = self._pause_or_resume_queue(request)
+            return page or HttpResponseRedirect(self._url("dashboard"))
         request.current_app = self.admin_site.name
         is_region = "region" in request.GET
         context: dict[str, Any] = {"url": self._url("dashboard")}
@@ -114,31 +108,32 @@ class DashboardAdmin(ReadOnlyAdmin):
         template = f"admin/leasequeue/{name}.html"
         return TemplateResponse(request, template, context, status=status)
 
-    def _pause_or_resume_queue(self, request: HttpRequest) -> None:
+    def _pause_or_resume_queue(self, request: HttpRequest) -> HttpResponse | None:
+        """Change a queue, or return the page that asks for the details of its pause."""
         if not user_has_perm(request, "leasequeue.pause_queue"):
             raise PermissionDenied
-        pause = partial(
-            Queue.objects.pause,
-            until=get_posted_duration(request),
-            reason=request.POST.get("reason", ""),
-        )
-        verbs: dict[str, tuple[Callable[..., bool], str, str]] = {
-            "pause": (pause, "Paused.", _("“%(name)s” was paused.")),
-            "resume": (Queue.objects.resume, "Resumed.", _("“%(name)s” was resumed.")),
-        }
-        name = request.POST.get("queue", "")
         try:
-            verb, log_message, message = verbs[request.POST.get("verb", "")]
-            changed = verb(name, by=request.user.get_username())
-        except (KeyError, ValueError) as error:
-            raise BadRequest("Invalid queue name or action.") from error
+            name = check_queue_name(request.POST.get("queue", ""))
+        except ValueError as error:
+            raise BadRequest("Invalid queue name.") from error
+        verb = request.POST.get("verb")
+        if verb == "pause" or "ask" in request.POST:
+            fields = [("verb", "pause"), ("queue", name)]
+            return confirm_and_pause(
+                self, request, [name], fields, is_confirmed="ask" not in request.POST
+            )
+        if verb != "resume":
+            raise BadRequest("Invalid action.")
+        changed = Queue.objects.resume(name, by=request.user.get_username())
         has_warned = warn_about_global_pause(request)
         if changed:
-            self.log_change(request, Queue(name=name), log_message)
-            self.message_user(request, message % {"name": name}, messages.SUCCESS)
+            self.log_change(request, Queue(name=name), "Resumed.")
+            text = _("“%(name)s” was resumed.")
+            self.message_user(request, text % {"name": name}, messages.SUCCESS)
         elif not has_warned:
             text = _("“%(name)s” was already in that state; nothing was changed.")
             self.message_user(request, text % {"name": name}, messages.WARNING)
+        return None
 
 
 # --- Template context for the dashboard's tables

@@ -297,6 +297,7 @@ class JobAdmin(
             ("tasks/", wrap(self.task_list_page), "job_tasks", "tasklist_changelist"),
             ("task/", wrap(self.task_page), "job_task"),
             ("limits/", wrap(self.limits_page), "job_limits", "limitlist_changelist"),
+            ("limits/history/", wrap(self.limit_history_page), "job_limit_history"),
             ("limits/<slug:name>/", limit_action, "job_limit_action"),
             (
                 "groups/",

@@ -5,9 +5,9 @@ from typing import Any, NamedTuple
 from django import forms
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.admin.queues.queue_admin import PauseDetailsForm
+from django_leasequeue.admin.pauses import ParsedField, PauseDetailsForm
 from django_leasequeue.monitoring.limit_advice import OVERRIDE_NOTICE
-from django_leasequeue.utils.validation import MAX_INTEGER
+from django_leasequeue.utils.parsing import parse_duration, parse_whole_number
 
 
 class LimitAction(NamedTuple):
@@ -16,8 +16,10 @@ class LimitAction(NamedTuple):
     fields: tuple[str, ...]
     label: Any
     explanation: Any
-    done: Any
-    logged: str
+    # A pause is reported by pause_each().
+    done: Any = ""
+    unchanged: Any = ""
+    logged: str = ""
 
 
 ACTIONS = {
@@ -28,8 +30,6 @@ ACTIONS = {
             "No job with this key starts until the pause ends. Running jobs continue, and new "
             "jobs wait."
         ),
-        _("“%(key)s” was paused."),
-        "Paused.",
     ),
     "resume": LimitAction(
         (),
@@ -39,13 +39,15 @@ ACTIONS = {
             "override the limit first."
         ),
         _("“%(key)s” was resumed."),
+        _("“%(key)s” was not paused."),
         "Resumed.",
     ),
     "override": LimitAction(
         ("limit", "per", "reason"),
         _("Override"),
         OVERRIDE_NOTICE,
-        _("The limit of “%(key)s” was overridden."),
+        _("The limit of “%(key)s” was set to %(limit)s."),
+        _("“%(key)s” already has this override. To change its reason, reset it first."),
         "Set the limit to %(limit)s.",
     ),
     "reset": LimitAction(
@@ -53,6 +55,7 @@ ACTIONS = {
         _("Reset"),
         _("The jobs obey their own limits again. A pause stays."),
         _("The limit of “%(key)s” was reset."),
+        _("“%(key)s” had no such override."),
         "Reset the limit.",
     ),
 }
@@ -68,10 +71,14 @@ class LimitForm(forms.Form):
         help_text=_("A concurrency key, a rate’s key, or task:NAME."),
         widget=forms.TextInput({"list": "leasequeue-keys"}),
     )
-    limit = forms.IntegerField(label=_("Limit"), min_value=1, max_value=MAX_INTEGER)
-    per = forms.FloatField(
+    limit = ParsedField(
+        parse_whole_number,
+        label=_("Limit"),
+        widget=forms.TextInput({"inputmode": "numeric"}),
+    )
+    per = ParsedField(
+        parse_duration,
         label=_("Period"),
-        min_value=0,
         required=False,
         help_text=_("A rate’s period in seconds, or 0 for a concurrency key."),
     )

@@ -42,6 +42,7 @@ def get_task_controls(
             "is_paused": is_paused,
             "limit": min((row.limit for row in own if row.limit), default=None),
             "url": own and get_admin_url(site, "job_limits", q=own[0].key),
+            "history_url": get_admin_url(site, "job_limit_history", key=key),
         }
         if can_change_limits(request):
             controls[name] |= {

@@ -1,10 +1,12 @@
-"""The page that lists the limits, and the page that confirms a change of one."""
+"""The pages that list the limits, confirm a change of one, and show its history."""
 
 from datetime import datetime
 from math import inf
 from typing import Any
 
 from django.contrib import messages
+from django.contrib.admin.models import LogEntry
+from django.contrib.contenttypes.models import ContentType
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -15,10 +17,12 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import ReadOnlyAdmin, discover_tasks, get_job_table
 from django_leasequeue.admin.limits.limit_form import ACTIONS, LimitForm
 from django_leasequeue.admin.limits.limit_links import can_change_limits, get_change_url
+from django_leasequeue.admin.pauses import pause_each
 from django_leasequeue.admin.queues.queue_rows import describe_change
 from django_leasequeue.concurrency import get_waiting_line_id
 from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
-from django_leasequeue.live_limits.changes import choose_period
+from django_leasequeue.live_limits.changes import choose_period, resolve_key
+from django_leasequeue.live_limits.periods import find_known_periods
 from django_leasequeue.models import LimitKey
 from django_leasequeue.monitoring import limit_advice
 from django_leasequeue.monitoring.limit_usage import LimitUsage, read_limits
@@ -57,7 +61,7 @@ class LimitsPageAdmin(ReadOnlyAdmin):
             "old_workers": limit_advice.describe_old_workers(using),
             "limits": [
                 self._build_limit_row(usage, report.read_at)
-                | {"links": can_change and self._build_limit_links(usage)}
+                | {"links": self._build_limit_links(usage) if can_change else []}
                 for usage in report.limits
             ],
         }
@@ -106,24 +110,50 @@ class LimitsPageAdmin(ReadOnlyAdmin):
         }
         return TemplateResponse(request, "admin/leasequeue/limit_action.html", context)
 
+    def limit_history_page(self, request: HttpRequest) -> HttpResponse:
+        """List what users of the admin have done to the key or task `?key=`."""
+        self._check_access(request, permission="summary")
+        key = request.GET.get("key", "")
+        try:
+            names = resolve_key(key)
+        except ValueError as error:
+            raise Http404 from error
+        # Release 0.6.0 has filed the overrides of a rate under its period.
+        periods = {None, *find_known_periods(get_job_table(), key)}
+        ids = [str(get_waiting_line_id(name, per)) for name in names for per in periods]
+        entries = LogEntry.objects.filter(
+            content_type=ContentType.objects.get_for_model(LimitKey), object_id__in=ids
+        )
+        crumb = capfirst(_("limits")), self._url("job_limits")
+        context = {
+            **self.get_page_context(request, _("History"), crumb),
+            "key": display.truncate_and_escape(key),
+            "entries": [
+                (format_local_time(entry.action_time.astimezone()), entry)
+                for entry in entries.select_related("user").order_by("-pk")
+            ],
+        }
+        return TemplateResponse(request, "admin/leasequeue/limit_history.html", context)
+
     def _change_limit(
         self, request: HttpRequest, name: str, key: str, **arguments: Any
     ) -> HttpResponse:
         jobs, action = get_job_table(), ACTIONS[name]
-        if name == "override":
-            arguments["per"] = (
-                choose_period(jobs, key, arguments["per"], warn=False) or 0
-            )
         change = getattr(LimitKey.objects.using(jobs.db), name)
-        if change(key, **arguments, by=request.user.get_username()):
+        row = LimitKey(pk=get_waiting_line_id(next(iter(resolve_key(key)))), key=key)
+        if name == "override":
+            arguments["per"] = choose_period(jobs, key, arguments["per"]) or 0
+        params = {"key": key, **arguments}
+        if name == "pause":
+            pause_each(self, request, change, [(key, row)], **arguments)
+        elif change(key, **arguments, by=request.user.get_username()):
             per = arguments.get("per")
-            row = LimitKey(pk=get_waiting_line_id(key, per), key=key)
             period = f" Period: {format_seconds(per)} s." if per else ""
             reason = f" Reason: {text}" if (text := arguments.get("reason")) else ""
-            self.log_change(request, row, action.logged % arguments + period + reason)
-            self.message_user(request, action.done % {"key": key}, messages.SUCCESS)
+            self.log_change(request, row, action.logged % params + period + reason)
+            self.message_user(request, action.done % params, messages.SUCCESS)
         else:
-            self.message_user(request, _("Nothing was changed."), messages.WARNING)
+            self.message_user(request, action.unchanged % params, messages.WARNING)
         if name in ("pause", "override") and (
             warning := limit_advice.describe_unknown_key(jobs, key)
             or limit_advice.describe_other_database(key, jobs.db)
@@ -142,6 +172,9 @@ class LimitsPageAdmin(ReadOnlyAdmin):
             "limit": display.format_count(usage.limit or 0) if override else own,
             "own_limits": override and own,
             "used": display.format_count(usage.usage),
+            # Above this usage, not even the cheapest waiting job fits.
+            "spent_above": (usage.limit or 0) - min(usage.costs, default=1) + 0.5,
+            "history_url": self._url("job_limit_history", key=usage.name),
             "waiting": display.format_count(usage.waiting),
             "through": at
             and display.render_time_tag(

@@ -7,7 +7,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.views.main import SEARCH_VAR
-from django.core.exceptions import BadRequest, ValidationError
+from django.core.exceptions import ValidationError
 from django.core.paginator import Paginator
 from django.db import router
 from django.db.models import QuerySet
@@ -30,6 +30,7 @@ from django_leasequeue.admin.base import (
     user_has_perm,
 )
 from django_leasequeue.admin.display import fieldset
+from django_leasequeue.admin.pauses import PauseDetailsForm, pause_each
 from django_leasequeue.admin.queues import queue_rows
 from django_leasequeue.db.queries.bounded_reads import get_distinct_values
 from django_leasequeue.models import Job, Queue
@@ -78,39 +79,6 @@ _PAUSE_COLUMNS = (
 )
 
 
-class PauseDetailsForm(forms.ModelForm):  # type: ignore[type-arg]
-    """A form for the reason and the duration of a pause."""
-
-    duration = forms.TypedChoiceField(
-        label=_("Duration"),
-        choices=[
-            ("", _("Until it is resumed")),
-            (5 * 60, _("5 minutes")),
-            (15 * 60, _("15 minutes")),
-            (3600, _("1 hour")),
-            (4 * 3600, _("4 hours")),
-            (24 * 3600, _("24 hours")),
-        ],
-        coerce=int,
-        empty_value=None,
-        required=False,
-    )
-
-    class Meta:
-        model = Queue
-        fields: tuple[str, ...] = ("reason",)
-
-
-def get_posted_duration(request: HttpRequest) -> int | None:
-    """Return the seconds chosen in a PauseDetailsForm, or None for a pause without an end."""
-    field = PauseDetailsForm.base_fields["duration"]
-    try:
-        seconds: int | None = field.clean(request.POST.get("duration"))
-    except ValidationError as error:
-        raise BadRequest("Invalid duration.") from error
-    return seconds
-
-
 class PauseQueueForm(PauseDetailsForm):
     """A form that also asks for the name of the queue to pause."""
 
@@ -145,20 +113,37 @@ class PauseQueueForm(PauseDetailsForm):
         """
 
 
-def render_pause_reason_page(
+def confirm_and_pause(
     model_admin: ReadOnlyAdmin,
     request: HttpRequest,
     names: list[str],
     fields: list[tuple[str, str]],
-) -> HttpResponse:
-    """Render a page that asks why and for how long the queues are being paused.
+    *,
+    is_confirmed: bool,
+) -> HttpResponse | None:
+    """Pause the queues, or return a page that asks why and for how long.
 
     The page posts a PauseDetailsForm to the same URL, with `fields` as hidden inputs.
     """
+    form = PauseDetailsForm(request.POST if is_confirmed else None)
+    if form.is_valid():
+        _pause_queues(model_admin, request, names, form)
+        return None
     title = _("Pause a queue") if len(names) == 1 else _("Pause the selected queues")
     context = model_admin.get_page_context(request, str(title))
-    context |= {"names": names, "hidden_fields": fields, "form": PauseDetailsForm()}
+    context |= {"names": names, "hidden_fields": fields, "form": form}
     return TemplateResponse(request, "admin/leasequeue/queue/pause.html", context)
+
+
+def _pause_queues(
+    model_admin: ReadOnlyAdmin,
+    request: HttpRequest,
+    names: list[str],
+    form: PauseDetailsForm,
+) -> None:
+    rows = [(name, Queue(name=name)) for name in names]
+    until, reason = form.cleaned_data["duration"], form.cleaned_data["reason"]
+    pause_each(model_admin, request, Queue.objects.pause, rows, until, reason)
 
 
 def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
@@ -361,28 +346,14 @@ class QueueAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, queryset: QuerySet[Queue]
     ) -> HttpResponse | None:
         """Ask for a reason and a duration, then pause the selected queues."""
-        queues = self._get_selected_queues(request)
-        if "reason" not in request.POST:
-            names = [queue.name for queue in queues]
-            # Send all names in one comma-separated field, since one field per queue
-            # could exceed Django's DATA_UPLOAD_MAX_NUMBER_FIELDS. Queue names can't
-            # contain commas.
-            fields = [("action", "pause"), (ACTION_CHECKBOX_NAME, ",".join(names))]
-            return render_pause_reason_page(self, request, names, fields)
-        by, reason = request.user.get_username(), request.POST["reason"]
-        until = get_posted_duration(request)
-        self.change_each(
-            request,
-            queues,
-            lambda queue: Queue.objects.pause(
-                queue.name, until=until, by=by, reason=reason
-            ),
-            "Paused.",
-            ngettext_lazy(
-                "%(count)d queue paused.", "%(count)d queues paused.", "count"
-            ),
+        names = [queue.name for queue in self._get_selected_queues(request)]
+        # Send all names in one comma-separated field, since one field per queue
+        # could exceed Django's DATA_UPLOAD_MAX_NUMBER_FIELDS. Queue names can't
+        # contain commas.
+        fields = [("action", "pause"), (ACTION_CHECKBOX_NAME, ",".join(names))]
+        return confirm_and_pause(
+            self, request, names, fields, is_confirmed="reason" in request.POST
         )
-        return None
 
     @admin.action(description=_("Resume the selected queues"), permissions=["pause"])
     def resume(self, request: HttpRequest, queryset: QuerySet[Queue]) -> None:
@@ -455,15 +426,7 @@ class QueueAdmin(ReadOnlyAdmin):
 
         Warn the user if the name may be misspelt.
         """
-        by = request.user.get_username()
-        until = form.cleaned_data["duration"]
-        if Queue.objects.pause(obj.name, until=until, by=by, reason=obj.reason):
-            self.log_change(request, obj, "Paused.")
-            text = _("The queue “%(name)s” was paused.")
-            self.message_user(request, text % {"name": obj.name}, messages.SUCCESS)
-        else:
-            text = _("The queue “%(name)s” was already paused.")
-            self.message_user(request, text % {"name": obj.name}, messages.WARNING)
+        _pause_queues(self, request, [obj.name], form)
         jobs = Job.objects.using(router.db_for_write(Queue))
         if obj.name != db.GLOBAL_PAUSE and get_unknown_queue_warnings([obj.name], jobs):
             text = _(

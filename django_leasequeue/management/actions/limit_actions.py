@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.live_limits.changes import choose_period, resolve_key
+from django_leasequeue.live_limits.changes import resolve_key
 from django_leasequeue.management.arguments import (
     parse_duration_argument,
     parse_limit_argument,
@@ -23,6 +23,7 @@ from django_leasequeue.management.reports.limit_report import list_limits
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import LimitKey
 from django_leasequeue.monitoring import limit_advice
+from django_leasequeue.utils.parsing import parse_whole_number
 from django_leasequeue.utils.time_formats import format_local_time, format_seconds
 
 HELP = (
@@ -159,14 +160,8 @@ def _pause(
 def _override(
     context: CommandContext, key: str, text: str, options: dict[str, Any]
 ) -> tuple[bool, str]:
-    try:
-        limit = int(text.replace(",", ""))  # The list shows "1,000".
-    except ValueError:
-        raise ValueError(f"The limit must be a whole number, not {text!r}.") from None
-    per = choose_period(context.jobs, key, options.get("per"), warn=False)
-    options["per"] = per or 0
     rows = LimitKey.objects.using(context.database)
-    changed = rows.override(key, limit, **options)
+    changed = rows.override(key, parse_whole_number(text), **options)
     overrides = rows.overridden().filter(key__in=resolve_key(key)).order_by("per")
     values = " and ".join(
         f"{row.limit:,} "

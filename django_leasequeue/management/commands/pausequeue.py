@@ -17,7 +17,6 @@ from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
-    parse_pause_end,
 )
 from django_leasequeue.management.job_selection import (
     usage_error,
@@ -33,7 +32,7 @@ from django_leasequeue.management.terminal import (
 )
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
-from django_leasequeue.utils.parsing import parse_duration
+from django_leasequeue.utils.parsing import parse_duration, parse_pause_end
 from django_leasequeue.utils.time_formats import format_local_time
 
 

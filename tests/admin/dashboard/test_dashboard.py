@@ -517,12 +517,15 @@ def test_pausing_requires_pause_queue_permission(client, user):
     user("pause_queue")
     assert ">Pause</button>" in page(client, DASHBOARD)
     html = post(client, "pause", "mail", follow=True).content.decode()
-    assert "“mail” was paused." in html
+    assert "Paused “mail”." in html
     assert Queue.objects.get().paused_by == "ann"
     assert ">Resume</button>" in html
     html = post(client, "pause", "mail", follow=True).content.decode()
-    assert "was already in that state" in html
+    assert "Already paused for at least as long: “mail”." in html
     post(client, "resume", "mail")
+    assert (
+        "was already in that state" in post(client, "resume", "mail", follow=True).text
+    )
     assert not Queue.objects.paused().exists()
     logged = LogEntry.objects.order_by("pk").values_list("object_id", "change_message")
     assert list(logged) == [("mail", "Paused."), ("mail", "Resumed.")]

@@ -149,7 +149,8 @@ def test_pause_and_resume_actions(admin_client):
     for name in ("mail", "po/st", "other"):
         Queue.objects.pause(name)
         Queue.objects.resume(name)
-    assert "2 queues paused." in run_action(admin_client, "pause", "mail", "po/st")
+    html = run_action(admin_client, "pause", "mail", "po/st")
+    assert "Paused “mail”, “po/st”." in html
     assert paused_queue_names() == {"mail", "po/st"}
     assert Queue.objects.get(name="mail").paused_by == "admin"
     assert "1 queue resumed." in run_action(admin_client, "resume", "mail", "other")
@@ -157,9 +158,9 @@ def test_pause_and_resume_actions(admin_client):
     assert Queue.objects.get(name="mail").resumed_by == "admin"
     assert "0 queues resumed." in run_action(admin_client, "resume", "mail")
     assert sorted(log_entries()) == [
-        ("mail", "Paused."),
+        ("mail", "Paused. Reason: As planned."),
         ("mail", "Resumed."),
-        ("po/st", "Paused."),
+        ("po/st", "Paused. Reason: As planned."),
     ]
     html = page(admin_client, f"{QUEUES}po_2Fst/history/")
     assert "Paused." in html
@@ -196,7 +197,7 @@ def test_pause_queue_by_name(admin_client):
     JobFactory(queue="MAIL")
     data = {"name": "MAIL", "reason": "The server is down."}
     html = admin_client.post(f"{QUEUES}add/", data, follow=True).content.decode()
-    assert "The queue “MAIL” was paused." in html
+    assert "Paused “MAIL”." in html
     assert "Check the spelling." not in html
     row = Queue.objects.get()
     assert (row.name, row.paused_by, row.reason) == (
@@ -205,11 +206,11 @@ def test_pause_queue_by_name(admin_client):
         "The server is down.",
     )
     html = admin_client.post(f"{QUEUES}add/", data, follow=True).content.decode()
-    assert "was already paused" in html
+    assert "Already paused" in html
     Queue.objects.resume("MAIL")
     admin_client.post(f"{QUEUES}add/", data)
     assert paused_queue_names() == {"MAIL"}
-    assert log_entries() == [("MAIL", "Paused.")] * 2
+    assert log_entries() == [("MAIL", "Paused. Reason: The server is down.")] * 2
 
 
 def test_only_unpaused_queue_can_be_deleted(admin_client):
@@ -299,11 +300,16 @@ def test_list_query_count_is_constant(admin_client):
 )
 def test_pause_for_a_duration(admin_client, url, data):
     JobFactory(queue="mail")
-    admin_client.post(url, {**data, "duration": "soon"})
+    for text, error in [("soon", "write 15m or 2h"), ("2001-01-01", "in the future")]:
+        assert error in admin_client.post(url, {**data, "duration": text}).text
     assert paused_queue_names() == set()
-    admin_client.post(url, {**data, "duration": "3600"})
+    html = admin_client.post(url, {**data, "duration": "10 minutes"}, follow=True).text
     queue = Queue.objects.get()
-    assert 1800 < (queue.resumes_at - queue.paused_at).total_seconds() <= 3600
+    assert 300 < (queue.resumes_at - queue.paused_at).total_seconds() <= 600
+    assert f"Paused “mail” until {format_local_time(queue.resumes_at)}." in html
+    html = admin_client.post(url, {**data, "duration": "1m"}, follow=True).text
+    assert "To shorten a pause or to change its reason" in html
+    assert Queue.objects.get().resumes_at == queue.resumes_at
 
 
 def test_pages_show_a_timed_pause_until_it_ends(admin_client):

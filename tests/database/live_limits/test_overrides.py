@@ -6,7 +6,6 @@ import pytest
 
 from django_leasequeue import Concurrency, Rate
 from django_leasequeue.concurrency import slots
-from django_leasequeue.exceptions import LeaseQueueWarning
 from django_leasequeue.models import Job, LimitKey, WaitingLine
 from django_leasequeue.states import Blocked
 from tests.support.job_rows import ids, row, temporary_task
@@ -165,13 +164,12 @@ def test_period_is_known_from_tasks_and_settings(settings):
     }
 
 
-def test_unknown_key_needs_a_period_or_warns():
+def test_unknown_key_needs_a_period():
     limits.override("rate", 3, per=60)
     limits.override("key", 3, per=0)
-    with pytest.warns(LeaseQueueWarning, match="Pass per=0") as caught:
+    with pytest.raises(ValueError, match="such as per=60, or per=0"):
         limits.override("unknown", 3)
-    assert caught[0].filename == __file__
-    assert overrides() == {("rate", 60, 3), ("key", None, 3), ("unknown", None, 3)}
+    assert overrides() == {("rate", 60, 3), ("key", None, 3)}
 
 
 def test_override_can_be_changed_after_its_line_was_pruned():
@@ -220,12 +218,12 @@ def test_rate_of_a_function_is_not_mistaken_for_a_concurrency_key():
 
     with temporary_task(send, concurrency="seller:{seller}", rate=get_rate):
         limits.override("seller:7", 60, per=60)
-        with pytest.warns(LeaseQueueWarning, match="Pass per=0"):
+        with pytest.raises(ValueError, match="such as per=60"):
             limits.override("seller:8", 60)
         dispatch(concurrency="seller:9")
-        with pytest.warns(LeaseQueueWarning, match="that period"):
+        with pytest.raises(ValueError, match="no limit with per=60"):
             limits.override("seller:9", 60, per=60)
-    assert {("seller:7", 60, 60), ("seller:9", 60, 60)} < overrides()
+    assert overrides() == {("seller:7", 60, 60)}
 
 
 def test_why_names_the_real_cost_under_a_lower_override():

@@ -161,8 +161,9 @@ def test_pause_and_throttle_cover_aliases():
 def test_changes_from_before_a_rename_still_apply_and_can_be_ended():
     def renamed(a, b): ...
 
-    limits.pause("task:old")
-    limits.override("task:old", 1, per=0)
+    with temporary_task(renamed, name="old"):
+        limits.pause("task:old")
+        limits.override("task:old", 1)
     with temporary_task(renamed, name="new", aliases=["old"]) as task:
         dispatch(5, task=task)
         assert start() == []
@@ -176,6 +177,7 @@ def test_task_that_this_process_lacks_is_paused():
     JobFactory(task="gone.tasks.send")
     limits.pause("task:gone.tasks.send")
     assert start() == []
+    assert limits.override("task:gone.tasks.send", 2)
 
 
 def test_long_task_names_get_different_keys():

@@ -32,11 +32,12 @@ def limits(capsys):
 
 
 def test_list(limits):
-    limits("--override", "api", "3000", "--per=1d", "--by=ann", "--reason=New plan")
+    limits("--override", "api", "3,000", "--per=1d", "--by=ann", "--reason=New plan")
+    assert limits().out.splitlines()[2].endswith("2 hours")
     limits("--pause", f"task:{add.name}", "--by=bob")
     lines = [re.split("  +", line) for line in limits().out.splitlines()]
     assert lines[1:] == [
-        [f"task:{add.name}", "task", "paused", "-", "-", "1", "0", "-"],
+        [f"task:{add.name}", "task", "paused", "-", "-", "1", "1", "-"],
         [
             "api",
             "rate per 86400 s",
@@ -44,10 +45,10 @@ def test_list(limits):
             "3,000",
             "2,000",
             "1",
-            "1",
-            "0 seconds",
+            "0",
+            "-",
         ],
-        ["api", "rate per 7200 s", "-", "1", "1", "1", "1", "2 hours"],
+        ["api", "rate per 7200 s", "-", "1", "1", "1", "0", "-"],
         [f"task:{add.name}: paused by bob"],
         ["api: set to 3,000 by ann: New plan"],
     ]
@@ -93,6 +94,12 @@ def test_override_states_its_consequences_and_reset_ends_it(limits):
     ("arguments", "message"),
     [
         ("--override api 5", "several limits"),
+        ("--override apo 5", "such as per=60"),
+        ("--override api 0,5 --per=1d", "whole number"),
+        ("--override api 1.000 --per=1d", "whole number"),
+        ("--override api 10,00 --per=1d", "whole number"),
+        ("--pause seller:*", "one value in place of"),
+        ("--pause task:add", f"Did you mean 'task:{add.name}'"),
         ("--override api 5 --per=60", "no limit with per=60"),
         ("--override api many", "whole number"),
         ("--override api 0 --per=1d", "pause the key"),
@@ -112,7 +119,7 @@ def test_invalid_input_changes_nothing(limits, arguments, message):
 def test_unknown_key_gets_a_warning(limits):
     JobFactory(task="removed")
     assert limits("--pause=task:removed").err == ""
-    for arguments in ("--pause=apo", "--resume=task:x", "--override apo 2"):
+    for arguments in ("--pause=apo", "--resume=task:x", "--override apo 2 --per=0"):
         assert "Check the spelling" in limits(*arguments.split()).err
     with pytest.raises(CommandError, match=f"write 'task:{add.name}'"):
         limits("--pause", add.name)
