@@ -324,7 +324,7 @@ def _iter_due_time_events(job: Job, now: datetime) -> Iterator[Event]:
         message_template = _("Next run is due.") if job.claims else _("Becomes due.")
         yield Event(job.due_at, Kind.DUE, message_template)
     elif (
-        job.due_at > job.created_at + _MIN_DISPLAYED_DELAY
+        job.created_at + _MIN_DISPLAYED_DELAY < job.due_at <= (job.finished_at or now)
         and (job.due_at <= job.started_at if job.started_at else not job.claims)
         and not any(
             entry["kind"] == events.MADE_DUE
@@ -375,13 +375,11 @@ def _iter_stored_events(job: Job) -> Iterator[Event]:
                 plain = _("Manually retried, keeping its steps.")
                 with_name = _("Manually retried by %(by)s, keeping its steps.")
             elif data.get("kept_steps"):
-                plain = _("Resumed with its workflow, keeping its steps.")
-                with_name = _("Resumed with its workflow by %(by)s, keeping its steps.")
+                plain = _("Resumed, keeping its steps.")
+                with_name = _("Resumed by %(by)s, keeping its steps.")
             elif kind == events.RETRIED and data.get("resumed"):
-                plain = _("Resumed with its workflow, for a new round of attempts.")
-                with_name = _(
-                    "Resumed with its workflow by %(by)s, for a new round of attempts."
-                )
+                plain = _("Resumed, for a new round of attempts.")
+                with_name = _("Resumed by %(by)s, for a new round of attempts.")
             elif kind == events.CANCEL_REQUESTED and "terminate" in data:
                 plain = _("Termination requested.")
                 with_name = _("Termination requested by %(by)s.")

@@ -126,6 +126,14 @@ def test_due_events():
     assert event_description(delayed, Kind.DUE) == "Became due."
 
 
+@pytest.mark.server
+@pytest.mark.parametrize("due_in", [600, -30])
+def test_job_that_is_cancelled_early_never_becomes_due(due_in):
+    times = {"created_at": DatabaseNow(-90), "finished_at": DatabaseNow(-60)}
+    job = JobFactory(status="cancelled", run_at=DatabaseNow(due_in), **times)
+    assert event_kinds(job) == ["dispatched", "cancelled"]
+
+
 def test_suppressed_dispatch_events():
     job = add.using(dedup="k").dispatch(1, 2).job
     for _ in range(2):

@@ -17,7 +17,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest
 from django.db import DatabaseError, connections, router
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
@@ -409,6 +409,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             **self.get_page_context(request, job_action.title, *crumbs),
             "subtitle": subtitle,
             "label": job_action.label,
+            "is_dangerous": job_action.is_dangerous,
             "rows": [
                 {
                     "status": display.render_status_badge(status),
@@ -438,7 +439,28 @@ class JobActionsAdmin(ReadOnlyAdmin):
         }
         if job_action.retries_jobs and changeable_ids:
             context |= self._describe_retry(request, job_action, changeable_ids)
+        if job_action.follower_warning:
+            context["follower_warning"] = job_action.follower_warning
+            statuses = {pk: jobs_by_id[pk].status for pk in changeable_ids}
+            context["followers"] = self._find_followers(request, job_action, statuses)
         return TemplateResponse(request, "admin/leasequeue/job/confirm.html", context)
+
+    def _find_followers(
+        self, request: HttpRequest, job_action: JobAction, statuses: dict[int, str]
+    ) -> dict[str, Any] | None:
+        """Return some of the visible followers that can't run after an action on these jobs."""
+        stopped, leaving = [Status.PENDING], set[int]()
+        if job_action is REMOVE_ACTION:
+            stopped.append(Status.CANCELLED)
+            # A group carries on without an unsuccessful job that was removed.
+            leaving = {pk for pk in statuses if statuses[pk] != Status.SUCCEEDED}
+        # A follower that has run before no longer needs its predecessors.
+        is_lost = Q(job__status__in=stopped, job__claims=0, even_if_failed=False)
+        found = dependencies.find_followers(
+            get_job_table(), statuses, is_lost, MAX_ITEMS_IN_SUMMARY, leaving
+        )
+        visible = self.get_queryset(request).filter(pk__in=found)
+        return summarize_ids(visible.values_list("pk", flat=True))
 
     def _describe_retry(
         self, request: HttpRequest, job_action: JobAction, ids: list[int]
@@ -540,7 +562,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             for outcome, outcome_ids in batch_results.items():
                 results.setdefault(outcome, {}).update(outcome_ids)
                 changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
-                self._log_changed_jobs(request, job_action, outcome, changed)
+                self._log_changed_jobs(request, job_action, outcome, changed, **options)
                 if only_reschedules(outcome, options):
                     rescheduled += changed
         results["busy"] = dict.fromkeys(busy)
@@ -586,10 +608,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
         results["followers"] = {pk: retried.pop(pk) for pk in retried.keys() - selected}
 
     def _log_changed_jobs(
-        self, request: HttpRequest, job_action: JobAction, outcome: str, jobs: list[Job]
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        outcome: str,
+        jobs: list[Job],
+        **options: Any,
     ) -> None:
         """Add an entry for each job to the admin's log, if the outcome is a change."""
-        if jobs and (text := job_action.get_log_message(outcome)):
+        if jobs and (text := job_action.get_log_message(outcome, **options)):
             # request.user is never anonymous here, since the admin requires a login.
             user: Any = request.user
             LogEntry.objects.log_actions(

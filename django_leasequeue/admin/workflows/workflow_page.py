@@ -17,7 +17,10 @@ from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AnnotatedJob, get_job_table
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
-from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
+from django_leasequeue.admin.workflows.job_resume import (
+    BUTTON_READ_LIMIT,
+    JobResumeAdmin,
+)
 from django_leasequeue.admin.workflows.workflow_picture import (
     get_status_label,
     get_workflow_url,
@@ -38,6 +41,7 @@ from django_leasequeue.workflows.reports.workflow_stages import (
     get_exception_classes,
     get_workflow,
 )
+from django_leasequeue.workflows.resume_plan import Workflow
 
 # A job's page only links to a workflow that exceeds these limits.
 JOB_PAGE_LIMITS = SearchLimits(
@@ -110,7 +114,11 @@ class WorkflowPageAdmin(JobResumeAdmin):
         if isinstance(graph.start, str) and not graph.is_complete:
             # The picture may lack the group's failed jobs.
             return self.get_group_resume_url(request, graph.start, workflow.counts)
-        if not (self.has_retry_permission(request) and _get_unsuccessful_ids(graph)):
+        if not self.has_retry_permission(request):
+            return None
+        ids = _get_unsuccessful_ids(graph)
+        stopped = Workflow(get_job_table(), ids, BUTTON_READ_LIMIT)
+        if not (stopped.is_truncated or stopped.plan().to_retry):
             return None
         key = "job" if isinstance(graph.start, int) else "group"
         return self._url("job_workflow_resume", **{key: graph.start})

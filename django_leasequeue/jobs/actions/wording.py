@@ -93,7 +93,7 @@ RETRY = Action(
     gettext_noop("Retry"),
     "retry",
     {
-        "retried": ResultMessages("Retried", "Requeued."),
+        "retried": ResultMessages("Retried", "Retried."),
         "conflicts": ResultMessages(
             "another job now holds their dedup id or that of a predecessor"
         ),
@@ -112,7 +112,7 @@ RESUME = Action(
     gettext_noop("Resume workflow"),
     "resume",
     {
-        "retried": ResultMessages("Resumed", "Resumed with its workflow."),
+        "retried": ResultMessages("Resumed", "Resumed."),
         "left_cancelled": ResultMessages(
             "they were not cancelled because of a predecessor; retry them by id"
         ),

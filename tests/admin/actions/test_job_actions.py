@@ -140,7 +140,7 @@ def test_retry(admin_client):
         *["failed", "pending"],
     ]
     assert log_entries() == [
-        (jobs[state].pk, "Requeued.") for state in ("failed", "cancelled")
+        (jobs[state].pk, "Retried.") for state in ("failed", "cancelled")
     ]
 
 
@@ -190,7 +190,9 @@ def test_change_several_jobs(admin_client):
         after = row(job)
         assert (after["queue"], after["args"]) == ("mail", job.args)
         assert format_local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
-    assert log_entries() == [(job.pk, "Changed.") for job in waiting]
+    assert log_entries() == [
+        (job.pk, "Changed: priority, queue, run_at.") for job in waiting
+    ]
     descriptions = [
         event.words for event in waiting[0].timeline() if event.kind == "changed"
     ]

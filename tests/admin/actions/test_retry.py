@@ -45,17 +45,44 @@ def get_buttons(client, job):
 
 
 def press(client, action, job, place):
-    """Confirm an action on the job's page or in the list, and return the next page."""
+    """Confirm an action on one of three pages, and return the next page."""
+    if place == "errors":
+        url = client.get(f"{JOBS}errors/").context["causes"][0]["failed_url"]
+        html = request_action(client, action, job, url=url, select_across="1")
+        return confirm_action(client, html, url)
     if place == "list":
         return perform_action(client, action, job)
     return client.post(f"{JOBS}{job.pk}/{action}/", follow=True).text
 
 
+@pytest.mark.server
+@pytest.mark.parametrize("place", ["page", "list", "errors"])
+def test_retry_keeps_the_key_of_a_step_that_timed_out(admin_client, place):
+    keys = []
+
+    def charge(context):
+        keys.append(context.idempotency_key)
+        if len(keys) == 1:
+            raise TimeoutError
+
+    def fulfil(context):
+        context.step("charge", charge, context)
+
+    with job_of(fulfil, max_attempts=1) as job:
+        assert outcomes(raises=False) == ["failed"]
+        assert "1 job will be retried." in press(admin_client, "retry", job, place)
+        assert outcomes() == ["succeeded"]
+    assert keys == [keys[0]] * 2
+
+
+@pytest.mark.server
 @pytest.mark.parametrize("place", ["page", "list"])
 @pytest.mark.parametrize("status", ["failed", "cancelled"])
 def test_retry_charges_a_card_once(admin_client, charged, place, status):
     job, charges, keys = charged
-    select(job).update(status=status)
+    if status == "cancelled":
+        select(job).update(status="pending", finished_at=None, run_at=DatabaseNow(600))
+        assert "1 job was cancelled." in press(admin_client, "cancel", job, place)
     assert "1 job will be retried." in press(admin_client, "retry", job, place)
     assert outcomes() == ["succeeded"]
     assert charges == [1]
@@ -151,7 +178,7 @@ def test_hidden_follower_comes_back_without_being_named(admin_client, monkeypatc
     )
     assert "follower will" not in perform_action(admin_client, "retry", jobs[0])
     assert states(*jobs) == ["pending", "waiting"]
-    assert log_entries() == [(jobs[0].pk, "Requeued.")]
+    assert log_entries() == [(jobs[0].pk, "Retried.")]
 
 
 def test_confirmation_shows_the_warnings_of_other_apps(admin_client, monkeypatch):

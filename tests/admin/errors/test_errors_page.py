@@ -83,7 +83,7 @@ def test_retry_these_and_cancel_these(admin_client):
     confirm_action(admin_client, html, url)
     url, html = press(admin_client, waiting, "Cancel these")
     confirm_action(admin_client, html, url)
-    assert log_entries() == [(failed.pk, "Requeued."), (waiting.pk, "Cancelled.")]
+    assert log_entries() == [(failed.pk, "Retried."), (waiting.pk, "Cancelled.")]
     assert Job.objects.get(pk=changed.pk).status == "failed"
 
 

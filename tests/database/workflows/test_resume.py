@@ -53,7 +53,7 @@ def test_workflow_finishes_after_one_resume():
         with dispatched_by("ann"):
             assert len(last.resume(keep_steps=False).retried) == 2
         assert last.status == "pending"
-        assert "Resumed with its workflow by ann" in " ".join(map(str, last.timeline()))
+        assert "Resumed by ann" in " ".join(map(str, last.timeline()))
         run_jobs()
     assert calls == ["b", "b step", "c", "c step"]
     assert last.wait(0) == [[["a"], "b"], "c"]
