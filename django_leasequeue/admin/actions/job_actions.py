@@ -1,13 +1,13 @@
 """Views for the admin actions on jobs, offered in the change list and on a job's page.
 
 Each action asks for confirmation, changes the jobs, logs the changes and reports the
-result. The confirmation form contains the job ids, so only the confirmed jobs are
-changed. `action_descriptions` defines the individual actions.
+result. The confirmation form contains the ids and the states of the jobs, so an action
+only changes what the user has seen. `action_descriptions` defines the individual actions.
 """
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
@@ -29,6 +29,7 @@ from django_leasequeue.admin.actions.action_descriptions import (
     MODIFY_ACTION,
     RELEASE_ACTION,
     REMOVE_ACTION,
+    RESUME_ACTION,
     RETRY_ACTION,
     RUN_NOW_ACTION,
     START_OVER_ACTION,
@@ -57,11 +58,16 @@ from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.actions.change import ChangeRequest
 from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
 from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
+from django_leasequeue.jobs.actions.shown_states import (
+    STATE_COLUMNS,
+    find_stale_ids,
+    get_fingerprint,
+)
 from django_leasequeue.jobs.actions.wording import only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.models import Job
-from django_leasequeue.states import Status
+from django_leasequeue.states import FINAL, Status
 from django_leasequeue.steps.reports import describe_loops
 from django_leasequeue.steps.resuming import (
     list_completed_step_names,
@@ -190,6 +196,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         next_request: Any = copy.copy(request)
         next_request.GET, next_request.POST = QueryDict(rest), request.POST.copy()
         del next_request.POST["jobs"]
+        next_request.POST.pop("states", None)
         return super().changelist_view(next_request, extra_context)
 
     def _handle_changelist_action(
@@ -236,10 +243,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 "action": job_action.name,
                 "select_across": "1",
                 ACTION_CHECKBOX_NAME: str(next(iter(jobs_by_id), "")),
-                "jobs": ",".join(map(str, ids)),
-                **_build_claim_counts_hidden_field(
-                    job_action, {pk: row.claims for pk, row in jobs_by_id.items()}
-                ),
+                "jobs": ",".join(str(pk) for pk in ids if pk not in skipped),
+                "states": format_shown_states(job_action, jobs_by_id.values()),
             },
         )
 
@@ -256,7 +261,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
             queryset = self.get_queryset(request).filter(pk__in=selected_ids)
         changelist = getattr(queryset, "changelist", None)
-        columns = ("pk", "status", "claims", "task", "queue", "current_wait")
+        columns = (*STATE_COLUMNS, "task", "queue", "current_wait")
         limit = MAX_JOBS_PER_CONFIRMATION
         rows = list(queryset.values_list(*columns, named=True)[: limit + 1])
         if "jobs" in request.POST:  # The form was invalid, and is shown again.
@@ -305,6 +310,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, pk: int, job_action: JobAction
     ) -> HttpResponse:
         """Confirm (GET) or run (POST) an action on a single job."""
+        # Read the state first, so that it is no newer than the job on the page.
+        row = get_job_table().filter(pk=pk).values_list(*STATE_COLUMNS, named=True)
+        states = format_shown_states(job_action, row)
         job = self.get_object(request, str(pk))
         self._check_access(request, job, permission=job_action.name)
         if job is None:
@@ -321,12 +329,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 form=form,
                 back_url=back_url,
                 subtitle=job,
-                hidden_fields=_build_claim_counts_hidden_field(
-                    job_action, {pk: job.claims}
-                ),
+                hidden_fields={"states": states},
             )
-        # Like Job.retry(), a job's own page retries it even if it is outdated.
-        options: dict[str, Any] = {"outdated": True} if job_action.retries_jobs else {}
+        # A job's own page retries it even if it is outdated, provided that it said so.
+        is_outdated = job_action.retries_jobs and "outdated" in request.POST
+        options: dict[str, Any] = {"outdated": True} if is_outdated else {}
         results = self._run_action(request, job_action, [pk], form, **options)
         if pk in results.get("removed", ()):
             back_url = self._url("job_changelist")
@@ -385,7 +392,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         `rest` is the query string of the list's jobs that the next page will offer.
         `skipped` describes the effect on each job that is left out despite its status.
         """
-        skipped = skipped or {}
+        skipped, hidden_fields = skipped or {}, hidden_fields or {}
+        if "states" in request.POST:
+            # The form was invalid. Its input refers to the jobs as they were first shown.
+            hidden_fields["states"] = request.POST["states"]
         unknown = _("not changed: its status is from a newer release")
         effects = job_action.effect_descriptions_by_status
         status_counts = Counter(job.status for job in jobs_by_id.values())
@@ -433,7 +443,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "other_tasks_count": sum(
                 count for _pair, count in task_counts[MAX_ITEMS_IN_SUMMARY:]
             ),
-            "hidden_fields": (hidden_fields or {}).items(),
+            "hidden_fields": hidden_fields.items(),
             "back_url": back_url,
             **describe_selected_causes(self, request, changeable_ids),
         }
@@ -505,10 +515,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         rescheduled: list[Job] = []
         alias = router.db_for_write(Job)
         options |= {} if form is None else form.changes
-        if job_action.skips_jobs_restarted_since_page_load:
-            options["claims"] = parse_claim_count_by_job_id(
-                request.POST.get("runs", "")
-            )
+        shown = parse_shown_states(request)
         table = Job.objects.using(alias)
         expiring = []
         if job_action is MODIFY_ACTION:
@@ -522,10 +529,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
         selected, busy = set(ids), set[int]()
         for index, (batch, may_wait) in enumerate(iter_batches(id_batches, busy)):
             rows = self.get_queryset(request).using(alias).order_by()
-            rows = rows.filter(pk__in=batch).only("task", "status")
+            rows = rows.filter(pk__in=batch).only("task", *STATE_COLUMNS[1:])
             jobs = {job.pk: job for job in rows}
-            skipped: JobIdsByOutcome = {}
-            chosen: QuerySet[Job] = table.filter(pk__in=[*jobs])
+            # For a job in another status, the action itself gives a more precise reason.
+            statuses = job_action.allowed_statuses
+            stale = find_stale_ids(
+                (job for job in rows if job.status in statuses), shown
+            )
+            skipped: JobIdsByOutcome = {"stale": dict.fromkeys(stale)}
+            chosen: Any = table.filter(pk__in=jobs.keys() - stale)
             if job_action.skips_succeeded_jobs:
                 # As a filter, this also spares a job that succeeds during the action.
                 chosen = chosen.exclude(status=Status.SUCCEEDED)
@@ -537,6 +549,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 chosen = chosen.filter(pk__in=still_matching.values("pk"))
             if error_filter:
                 chosen = error_filter.filter_batch(chosen, batch)
+            chosen.shown_states = shown
             try:
                 with (
                     dispatched_by(get_admin_user_label(request)),
@@ -565,7 +578,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 self._log_changed_jobs(request, job_action, outcome, changed, **options)
                 if only_reschedules(outcome, options):
                     rescheduled += changed
-        results["busy"] = dict.fromkeys(busy)
+        # An action counts a job as busy if it has changed just before its row was locked.
+        stale = find_stale_ids(read_job_states(busy), shown)
+        results.setdefault("stale", {}).update(dict.fromkeys(stale))
+        results["busy"] = dict.fromkeys(busy - stale)
         retried = {*results.get("retried", ()), *results.get("followers", ())}
         for outcome in results.keys() - {"retried", "followers"}:
             # A selected follower may have come back with another batch.
@@ -674,19 +690,6 @@ def _get_suspended_jobs_warning(jobs: Iterable[Any]) -> str:
     return text % {"jobs": format_job_ids(ids)} if ids else ""
 
 
-def _build_claim_counts_hidden_field(
-    job_action: JobAction, claims: dict[int, int]
-) -> dict[str, str]:
-    """Return a hidden form field that records how often each job has been claimed by a worker.
-
-    If a job's count is higher by the time the user confirms, a worker has started the
-    job again, and the action skips it. Return {} for actions that don't check this.
-    """
-    if not job_action.skips_jobs_restarted_since_page_load:
-        return {}
-    return {"runs": ",".join(f"{pk}:{number}" for pk, number in claims.items())}
-
-
 def format_job_ids(ids: dict[int, int | None]) -> str:
     """Format job ids for a message. If another job prevented a job's change, name that job too."""
     labels = [
@@ -723,7 +726,7 @@ def summarize_ids(ids: Collection[int]) -> dict[str, Any] | None:
     }
 
 
-# --- Parsing the hidden fields of the confirmation form
+# --- The hidden fields of the confirmation form
 
 
 def parse_job_ids(text: str, limit: int) -> list[int]:
@@ -742,13 +745,23 @@ def parse_job_ids(text: str, limit: int) -> list[int]:
     return ids
 
 
-def parse_claim_count_by_job_id(text: str) -> dict[int, int]:
-    """Parse "id:count,id:count,..." into {job id: number of times it was claimed}.
+def read_job_states(ids: Iterable[int]) -> Iterator[Any]:
+    """Yield the STATE_COLUMNS of these jobs."""
+    for batch in sorted_id_batches(ids):
+        jobs = get_job_table().filter(pk__in=batch).order_by()
+        yield from jobs.values_list(*STATE_COLUMNS, named=True)
 
-    Raise BadRequest if the string is malformed.
-    """
-    try:
-        pairs = [part.split(":") for part in text.split(",") if part]
-        return {int(pk): int(number) for pk, number in pairs}
-    except ValueError as error:
-        raise BadRequest("Invalid job runs.") from error
+
+def format_shown_states(job_action: JobAction, jobs: Iterable[Any]) -> str:
+    """Return the value of the field "states" for jobs that have the STATE_COLUMNS."""
+    # Workers must not be able to outrun a cancel, or the resume of a waiting follower.
+    ignores_runs = job_action in (CANCEL_ACTION, RESUME_ACTION)
+    return ".".join(
+        get_fingerprint(job, ignores_runs and job.status not in FINAL) for job in jobs
+    )
+
+
+def parse_shown_states(request: HttpRequest) -> set[str] | None:
+    """Return the fingerprints of the confirmed jobs, or None if the request has none."""
+    text = request.POST.get("states")
+    return None if text is None else set(text.split("."))

@@ -74,7 +74,7 @@ def cancel(selection: JobSelection, terminate: bool = False) -> CancelResult:
     rows = selection.rows
     result = CancelResult(set(), set(), set(), set(), set())
     unwritten: set[int] = set()
-    request = partial(_request_cancel, rows, terminate, unwritten)
+    request = partial(_request_cancel, selection, terminate, unwritten)
     for ids in selection.iter_attempts(result.busy):
         apply_in_batches(result, partial(_cancel_batch, selection), rows, ids)
         for batch in sorted_id_batches(result.requested.intersection(ids)):
@@ -127,30 +127,35 @@ def _cancel_batch(
 
 
 def _request_cancel(
-    rows: QuerySet[Job], terminate: bool, unwritten: set[int], ids: set[int]
+    selection: JobSelection, terminate: bool, unwritten: set[int], ids: set[int]
 ) -> None:
     """Ask the running jobs in `ids` to stop, and cancel any that have become pending again.
 
-    If an error is raised, the jobs that were not reached are added to `unwritten`.
+    Stale jobs are added to `unwritten`, as are those that weren't reached before an error.
     """
+    rows = selection.rows
     # Wait for locked rows, since a worker may be requeuing or claiming a job that would
     # otherwise miss its cancellation. Write the other rows first, since the wait may fail.
     for may_wait in (False, True):
-        write = partial(_write_cancel_requests, rows, terminate, sorted(ids), may_wait)
+        write = partial(
+            _write_cancel_requests, selection, terminate, sorted(ids), may_wait
+        )
         try:
-            written, keys = write_with_retries(rows, write)
+            written, stale, keys = write_with_retries(rows, write)
         except Error:
             unwritten.update(ids)
             raise
         slots.wake_waiting_jobs_on_commit(rows, keys)
-        if not (ids := ids - written):
+        unwritten.update(stale)
+        if not (ids := ids - written - stale):
             return
 
 
 def _write_cancel_requests(
-    rows: QuerySet[Job], terminate: bool, ids: list[int], may_wait: bool
-) -> tuple[set[int], Counter[str]]:
-    """Write the requests. Return the ids written, and the cancelled jobs' concurrency keys."""
+    selection: JobSelection, terminate: bool, ids: list[int], may_wait: bool
+) -> tuple[set[int], set[int], Counter[str]]:
+    """Write the requests. Return the written ids, the stale ids and the freed concurrency keys."""
+    rows = selection.rows
     columns = "pk", "status", "claims", "concurrency_key", "limits", DATABASE_NOW
     if may_wait:
         statuses = rows.values_list(*columns, named=True)
@@ -161,6 +166,8 @@ def _write_cancel_requests(
             "pk"
         )
         locked = db.lock_available_rows(jobs.values_list(*columns, named=True))
+    stale = selection.find_stale_ids([row.pk for row in locked], locked=True)
+    locked = [row for row in locked if row.pk not in stale]
     keys: Counter[str] = Counter()
     pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
     running = {row.pk: row.claims for row in locked if row.status == Status.RUNNING}
@@ -177,7 +184,7 @@ def _write_cancel_requests(
             details = {pk: {"terminate": claims} for pk, claims in running.items()}
             changes |= build_user_event_update_per_job(CANCEL_REQUESTED, now, details)
         db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
-    return {row.pk for row in locked}, keys
+    return {row.pk for row in locked}, stale, keys
 
 
 def _build_cancel_columns(now: datetime) -> JobColumns:

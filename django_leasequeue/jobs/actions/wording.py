@@ -153,8 +153,7 @@ CHANGE = Action(
     },
 )
 # A release can also skip jobs that a worker has claimed again in the meantime
-# (`claimed_since`). That outcome needs no message: `manage.py jobs` never produces it,
-# and the admin logs nothing for those jobs.
+# (`claimed_since`). That outcome needs no message, since only Python code can ask for it.
 RELEASE = Action(
     gettext_noop("Release"),
     "force_release",

@@ -31,7 +31,7 @@ from tests.admin.action_requests import (
 from tests.admin.pages import JOBS, get_job_page, page
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
-from tests.support.job_rows import row, temporary_task
+from tests.support.job_rows import claim, row, temporary_task
 
 MARKUP = "<script>alert('&')</script>"
 custom_site = admin.AdminSite(name="backstage")
@@ -218,8 +218,8 @@ def test_change_single_job(admin_client):
     assert f'href="{url}"' in get_job_page(admin_client, job)
     html = page(admin_client, url)
     assert change_form_data(html)["args"] == "[1, 2]"
-    # Another user moves the job to a different queue while the form is open.
-    Job.objects.filter(pk=job.pk).change(queue="mail")
+    # A column that changes while the form is open must not be written back.
+    Job.objects.filter(pk=job.pk).update(queue="mail")
     response = admin_client.post(url, change_form_data(html, priority="7"), follow=True)
     assert "1 job was changed." in response.content.decode()
     after = row(job)
@@ -283,6 +283,7 @@ def test_changing_arguments_requires_permission_to_view_them(client, user):
         assert change_form_data(html)["args"] == "" and "4111" not in html
         client.post(f"{JOBS}{hidden.pk}/modify/", change_form_data(html, priority="3"))
         assert row(hidden)["args"] == ["4111-1111"]
+        html = page(client, f"{JOBS}{hidden.pk}/modify/")
         client.post(
             f"{JOBS}{hidden.pk}/modify/", change_form_data(html, args='["4222"]')
         )
@@ -316,13 +317,13 @@ def test_jobs_changed_before_confirmation_are_skipped(admin_client):
 
 
 def test_job_no_longer_matching_filter_is_skipped(admin_client):
-    retried, failed = JobFactory.create_batch(2, failed=True)
-    url = f"{JOBS}?status__exact=failed"
-    html = request_action(admin_client, "remove", retried, failed, url=url)
-    retried.retry()
+    jobs = JobFactory.create_batch(2)
+    url = f"{JOBS}?status__exact=pending"
+    html = request_action(admin_client, "cancel", *jobs, url=url)
+    [claimed] = claim(1)
     html = confirm_action(admin_client, html, url)
-    assert f"no longer matches the filters: {retried.pk}." in html
-    assert job_statuses() == ["pending"]
+    assert f"no longer matches the filters: {claimed.id}." in html
+    assert job_statuses() == ["running", "cancelled"]
 
 
 def test_unknown_status_is_left_unchanged(admin_client):
@@ -466,10 +467,10 @@ def test_query_count_does_not_grow_with_selection(admin_client, action):
     assert len(log_entries()) == 62
     # A retry also looks for cancelled followers and outdated jobs. The limits include the
     # two statements that change and restore the planner settings on PostgreSQL.
-    assert sizes[0][0] == sizes[1][0] <= (21 if action == "retry" else 17)
+    assert sizes[0][0] == sizes[1][0] <= (21 if action == "retry" else 18)
     # SQLite can insert only a few hundred log entries per statement.
     assert abs(sizes[1][1] - sizes[0][1]) <= 4
-    assert sizes[1][1] <= (37 if action == "retry" else 31)
+    assert sizes[1][1] <= (37 if action == "retry" else 32)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -107,16 +107,16 @@ def test_release_skips_run_started_after_page_was_shown(admin_client):
     [claimed] = claim()
     assert claimed.id == job.pk
     result_html = confirm_action(admin_client, html)
-    assert f"since a worker has claimed it again: {job.pk}." in result_html
+    assert f"showed it; check it and try again: {job.pk}." in result_html
     assert "1 job was released from its worker." in result_html
     response = admin_client.post(
         f"{JOBS}{job.pk}/release/", hidden_fields(form), follow=True
     )
-    assert "has claimed it again" in response.content.decode()
+    assert "no longer as the confirmation showed" in response.content.decode()
     assert row(job)["processing_token"] == claimed.token
-    for runs in ("soon", f"{job.pk}", f"{job.pk}:", "1:2:3"):
-        bad = {**hidden_fields(form), "runs": runs}
-        assert admin_client.post(f"{JOBS}{job.pk}/release/", bad).status_code == 400
+    for states in ("", "soon", "\0.é"):
+        admin_client.post(f"{JOBS}{job.pk}/release/", {"states": states})
+        assert row(job)["processing_token"] == claimed.token
 
 
 def test_release_and_delete_from_job_page(admin_client):

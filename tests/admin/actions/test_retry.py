@@ -52,7 +52,8 @@ def press(client, action, job, place):
         return confirm_action(client, html, url)
     if place == "list":
         return perform_action(client, action, job)
-    return client.post(f"{JOBS}{job.pk}/{action}/", follow=True).text
+    url = f"{JOBS}{job.pk}/{action}/"
+    return confirm_action(client, page(client, url), url)
 
 
 @pytest.mark.server
@@ -222,7 +223,6 @@ def test_outdated_job_is_retried_only_on_its_own_page(admin_client, action):
     assert outdated[2].startswith("not changed: it expired")
     html = confirm_action(admin_client, html)
     assert "1 job will" in html
-    assert f"by a newer job, or would wait for itself: {expired.pk}." in html
     assert job_statuses() == ["cancelled", "pending"]
     assert "but would run" in page(admin_client, f"{JOBS}{expired.pk}/{action}/")
     press(admin_client, action, expired, "page")

@@ -73,7 +73,7 @@ def test_run_started_after_confirmation_keeps_lease(admin_client):
         before = row(job)
         pause.resume()
         result = thread.result()
-    assert f"since a worker has claimed it again: {job.pk}." in result
+    assert f"showed it; check it and try again: {job.pk}." in result
     assert "1 job was released from its worker." in result
     assert (again.id, before["processing_token"]) == (job.pk, again.token)
     assert row(job) == before
