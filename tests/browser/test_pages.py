@@ -49,6 +49,16 @@ def test_stored_markup_is_displayed_as_text(visitor):
         assert text in page_text, text
 
 
+def test_only_dangerous_confirmations_are_red(visitor):
+    job, colours = JobFactory(failed=True), {}
+    for action in "retry", "resume", "start_over", "remove":
+        visitor.open(f"/admin/leasequeue/job/{job.pk}/{action}/")
+        [button] = visitor.all("#content input[type=submit]")
+        colours[action] = button.value_of_css_property("background-color")
+    assert colours["retry"] == colours["resume"] != colours["remove"]
+    assert colours["start_over"] == colours["remove"]
+
+
 @use_custom_admin_site
 @pytest.mark.slow
 def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
