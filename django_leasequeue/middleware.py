@@ -1,6 +1,5 @@
 """Optional Django middleware that records in each job which request dispatched it."""
 
-import re
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
@@ -8,11 +7,9 @@ from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django_leasequeue.private_api.framework import get_loaded_user
 from django_leasequeue.tasks import origins
 
-_SECRET_NAME = re.compile("token|key|secret|password|signature")
-
 
 class DispatchedByMiddleware:
-    """Store the request's method, path and user in `dispatched_by` of each job it dispatches.
+    """Store the request's method, route and user in `dispatched_by` of each job it dispatches.
 
     Put this after AuthenticationMiddleware. To avoid an extra query, the user is only
     recorded if the view or another middleware has already loaded `request.user`.
@@ -39,13 +36,11 @@ class DispatchedByMiddleware:
 
 
 def of_request(request: Any) -> str:
-    """Describe a request for `job.dispatched_by`, such as "ann: POST /orders/7/"."""
-    path, match = request.path, getattr(request, "resolver_match", None)
-    for name, value in match.kwargs.items() if match else ():
-        if value and _SECRET_NAME.search(name):
-            path = path.replace(str(value), "[hidden]")
-    method_and_path = f"{request.method} {path}"
+    """Describe a request for `job.dispatched_by`, such as "ann: POST /orders/<int:pk>/"."""
+    # Unlike the route, the path may hold a secret, such as the code of an invitation.
+    match = getattr(request, "resolver_match", None)
+    action: str = f"{request.method} /{match.route}" if match else request.method
     user = get_loaded_user(request)
     if user is None or not user.is_authenticated:
-        return method_and_path
-    return f"{user.get_username()}: {method_and_path}"
+        return action
+    return f"{user.get_username()}: {action}"

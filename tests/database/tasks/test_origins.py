@@ -11,6 +11,7 @@ from django.contrib.auth.models import AnonymousUser, User
 from django.contrib.sessions.backends.db import SessionStore
 from django.db import transaction
 from django.test import RequestFactory
+from django.urls import path
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import Dedup, dispatched_by, every
@@ -164,12 +165,13 @@ async def async_view(request):
 
 
 def test_middleware_records_request():
-    request = RequestFactory().post("/orders/7/?secret=1")
-    assert origin_of(DispatchedByMiddleware(sync_view)(request)) == "POST /orders/7/"
+    request = RequestFactory().post("/invite/k7Qx/?secret=1")
+    middleware = DispatchedByMiddleware(sync_view)
+    assert origin_of(middleware(request)) == "POST"
+    request.resolver_match = path("invite/<code>/", sync_view).resolve("invite/k7Qx/")
+    assert origin_of(middleware(request)) == "POST /invite/<code>/"
     request.user = User(username="ann")
-    assert (
-        origin_of(DispatchedByMiddleware(sync_view)(request)) == "ann: POST /orders/7/"
-    )
+    assert origin_of(middleware(request)) == "ann: POST /invite/<code>/"
     assert origins.get_dispatch_origin() is None
 
 
@@ -177,7 +179,7 @@ def test_middleware_records_async_request():
     request = RequestFactory().get("/a/")
     middleware = DispatchedByMiddleware(async_view)
     assert iscoroutinefunction(middleware)
-    assert origin_of(async_to_sync(middleware)(request)) == "GET /a/"
+    assert origin_of(async_to_sync(middleware)(request)) == "GET"
 
 
 def test_middleware_records_user_loaded_by_auser():
@@ -195,18 +197,18 @@ def test_middleware_records_user_loaded_by_auser():
     login(request, User.objects.create_user("ann"), settings.AUTHENTICATION_BACKENDS[0])
     AuthenticationMiddleware(lambda request: None).process_request(request)
     jobs = async_to_sync(DispatchedByMiddleware(view))(request)
-    assert [job.dispatched_by for job in jobs] == ["GET /a/", "ann: GET /a/", "GET /a/"]
+    assert [job.dispatched_by for job in jobs] == ["GET", "ann: GET", "GET"]
 
 
 def test_middleware_does_not_load_lazy_user():
     """The user is only recorded if it is already loaded and isn't anonymous."""
     request = SimpleNamespace(method="GET", path="/")
     request.user = SimpleLazyObject(lambda: User(username="ann"))
-    assert of_request(request) == "GET /"
+    assert of_request(request) == "GET"
     assert request.user.username == "ann"
-    assert of_request(request) == "ann: GET /"
+    assert of_request(request) == "ann: GET"
     request.user = AnonymousUser()
-    assert of_request(request) == "GET /"
+    assert of_request(request) == "GET"
 
 
 # --- Commands
