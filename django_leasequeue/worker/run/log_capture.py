@@ -2,7 +2,8 @@
 
 Unless the project uses JobLogHandler, records are captured by a log record factory. A
 handler on the root logger would miss the loggers that don't propagate, and would disable
-`logging.lastResort` and `logging.basicConfig()`.
+`logging.lastResort` and `logging.basicConfig()`. A factory runs before the filters, so it
+withholds the messages that a filter might mask.
 """
 
 import json
@@ -13,6 +14,8 @@ from collections.abc import Callable
 from datetime import datetime
 from itertools import count
 from typing import Any, NamedTuple
+
+from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
@@ -33,6 +36,10 @@ _MAX_NAME_LENGTH = 100
 # These loggers report a run's start and outcome, which the job's row already shows.
 _IGNORED_LOGGER_NAMES = frozenset(
     {"django_leasequeue.worker", "django.tasks", "django_tasks", "celery.app.trace"}
+)
+_WITHHELD = (
+    "(Not stored, since a filter may mask this message. Add a "
+    "django_leasequeue.logs.JobLogHandler with your filters to LOGGING.)"
 )
 
 
@@ -160,9 +167,30 @@ class _CapturingRecordFactory:
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create_record(*args, **kwargs)
         is_outermost = self is _active_factory or self is logging.getLogRecordFactory()
-        if is_outermost and not JobLogHandler.is_in_use:
-            capture_record(record)
+        if is_outermost and not JobLogHandler.is_in_use and current_job.get():
+            capture_record(_withhold_if_filtered(record))
         return record
+
+
+def _withhold_if_filtered(record: logging.LogRecord) -> logging.LogRecord:
+    """Return a new record, or a note in its place if a filter of the project will see it."""
+    logger: Any = logging.root.manager.loggerDict.get(record.name, logging.root)
+    filters = [*getattr(logger, "filters", ())]
+    while isinstance(logger, logging.Logger):
+        for handler in logger.handlers:
+            # A QueueHandler passes the record on to the handlers of its listener.
+            later = getattr(getattr(handler, "listener", None), "handlers", ())
+            filters += [item for one in (handler, *later) for item in one.filters]
+        logger = logger.parent if logger.propagate else None
+    if all(map(_is_harmless, filters)):
+        return record
+    return logging.LogRecord(record.name, record.levelno, "", 0, _WITHHELD, (), None)
+
+
+def _is_harmless(log_filter: object) -> bool:
+    """Return whether a filter is known to mask nothing."""
+    is_own = getattr(log_filter, "__module__", "").startswith("django_leasequeue.")
+    return is_own or type(log_filter) in (RequireDebugFalse, RequireDebugTrue)
 
 
 # The outermost of our factories when a run last began. It may call earlier ones through a

@@ -6,13 +6,16 @@ import logging
 import threading
 from contextlib import contextmanager
 from functools import partial
+from logging.handlers import QueueHandler, QueueListener
+from queue import SimpleQueue
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.utils.log import RequireDebugFalse
 
 from django_leasequeue import clock, run_job
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.logs import JobLogHandler
+from django_leasequeue.logs import JobFilter, JobLogHandler
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.context import JobContext
@@ -368,6 +371,27 @@ def test_handler_stores_records_after_the_filters(add_handler, owner):
     {"logger": logger, "handler": handler}[owner].addFilter(mask)
     assert messages(run(log_and_fail, "paid 4242", "dropped").error) == ["paid (card)"]
     assert logging.getLogRecordFactory() is factory
+
+
+@pytest.mark.parametrize("owner", ["logger", "handler", "parent's handler", "listener"])
+def test_message_that_a_filter_may_mask_needs_the_handler(monkeypatch, owner):
+    handler, parent = logging.NullHandler(), logging.getLogger("tests.shop")
+    monkeypatch.setattr(logger if owner == "logger" else handler, "filters", [mask])
+    if owner == "listener":
+        queue = SimpleQueue()
+        listener, handler = QueueListener(queue, handler), QueueHandler(queue)
+        handler.listener = listener
+    monkeypatch.setattr(logger, "propagate", owner == "parent's handler")
+    monkeypatch.setattr(parent if logger.propagate else logger, "handlers", [handler])
+    [record] = run(log_and_fail, "paid 4242").error["log"]
+    assert (record["level"], record["logger"]) == ("INFO", logger.name)
+    assert "4242" not in record["message"] and "JobLogHandler" in record["message"]
+
+
+def test_filters_that_mask_nothing_withhold_nothing(monkeypatch):
+    monkeypatch.setattr(logger, "filters", [JobFilter(), RequireDebugFalse()])
+    monkeypatch.setattr(logging.getLogger("tests.shop"), "filters", [mask])
+    assert messages(run(log_and_fail, "paid 4242").error) == ["paid 4242"]
 
 
 def test_handler_takes_over_from_the_factory_of_an_earlier_run(add_handler):
