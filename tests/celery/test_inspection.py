@@ -96,7 +96,7 @@ def test_active_task_has_the_keys_of_celery(app):
     mark_running(result, "a:7")
     inspect = app.control.inspect()
     message = TaskMessage.from_job(
-        app, add.name, result.id, JobFields([1], {"y": 2}, {})
+        app, add.name, result.id, JobFields([1], {"y": "[hidden]"}, {})
     )
     message.properties["priority"] = 0
     request = Request(

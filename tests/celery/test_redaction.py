@@ -151,3 +151,52 @@ def test_malformed_message_is_displayed_without_an_error(admin_client, stored):
     Job.objects.update(meta={"celery": stored, "own": "kept"})
     assert get_shown(Job.objects.get())["meta"]["own"] == "kept"
     assert_hidden_everywhere(admin_client)
+
+
+@pytest.mark.parametrize(("queue", "serializer"), [(None, "json"), ("other", "pickle")])
+@pytest.mark.parametrize(
+    "call",
+    [
+        {"args": ("ann", SECRET), "argsrepr": "(ann, ***)"},
+        {"args": ("ann",), "kwargs": {"password": SECRET}, "kwargsrepr": "{***}"},
+        {"args": (SECRET, SECRET * 500), "argsrepr": "(...)"},
+    ],
+    ids=["args", "kwargs", "long"],
+)
+def test_own_repr_hides_the_arguments_of_a_call_and_of_its_retry(
+    configure, celery_task, admin_client, call, queue, serializer
+):
+    configure(accept_content=["json", "pickle"])
+    received = []
+
+    @celery_task(bind=True, serializer=serializer)
+    def create_account(self, name, password):
+        received.append(password[: len(SECRET)])
+        if not self.request.retries:
+            raise self.retry(countdown=0, **({"queue": queue} if queue else {}))
+
+    create_account.apply_async(**call)
+    assert_hidden_everywhere(admin_client)
+    run_all()
+    assert received == [SECRET, SECRET]
+    assert Job.objects.count() == (2 if queue else 1)
+    assert_hidden_everywhere(admin_client)
+
+
+def test_own_repr_keeps_the_keys_apart(celery_task, admin_client):
+    @celery_task(leasequeue={"dedup": "account:{name}"})
+    def create_account(name, password):
+        pass
+
+    for name in ("ann", "bob"):
+        create_account.apply_async((name, SECRET), argsrepr="(...)")
+    ids = Job.objects.values_list("dedup_id", flat=True)
+    assert set(ids) == {"account:ann", "account:bob"}
+    assert_hidden_everywhere(admin_client)
+
+
+@pytest.mark.parametrize(
+    "value", [(1, (2, 3)), {1: 2}, "x" * 5000], ids=["tuple", "dict", "long"]
+)
+def test_repr_of_celery_hides_nothing(value):
+    assert BODY_KEYWORD not in get_job(echo.delay(value)).kwargs

@@ -41,7 +41,7 @@ class CeleryBridgeConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks, the signal receivers and the hooks for displaying jobs."""
         with explain_missing_names():
-            from django_leasequeue.contrib.celery import redaction  # noqa: F401
+            from django_leasequeue.contrib.celery import argsrepr, redaction  # noqa: F401
             from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401
             from django_leasequeue.contrib.celery.canvas import (
                 chords,  # noqa: F401

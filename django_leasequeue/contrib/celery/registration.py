@@ -167,6 +167,12 @@ def _redact_body_too(redact: Any) -> Any:
     return lambda name, value: "…" if name == BODY_KEYWORD else redact(name, value)
 
 
+def get_parameter_names(celery_task: Any) -> list[str]:
+    """Return the names of a Celery task's parameters, starting with the positional ones."""
+    _context, *names = _get_signature(celery_task).parameters
+    return names
+
+
 def _get_signature(celery_task: Any) -> inspect.Signature:
     """Return the signature of a task's counterpart, for options that name parameters.
 

@@ -14,6 +14,7 @@ from kombu.entity import Queue
 
 from django_leasequeue import every
 from django_leasequeue.contrib.celery import conf
+from django_leasequeue.contrib.celery.argsrepr import note_own_reprs
 from django_leasequeue.contrib.celery.messages import restore_json_types
 from django_leasequeue.extensions import check_queue_name
 
@@ -119,7 +120,11 @@ def _runs_code_when_sent(app: Celery, task: Task) -> bool:
     ]
     return (
         any(getattr(own, "__func__", None) is not base for own, base in methods)
-        or any(signal.has_listeners(task.name) for signal in _PUBLISH_SIGNALS)
+        or any(
+            receiver is not note_own_reprs
+            for signal in _PUBLISH_SIGNALS
+            for receiver in signal._live_receivers(task.name)
+        )
         or not _has_static_routes(app)
     )
 
