@@ -13,6 +13,7 @@ from http import HTTPStatus
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import ImproperlyConfigured
@@ -170,7 +171,19 @@ def _unavailable_response() -> JsonResponse:
 
 def _can_view_jobs(request: HttpRequest) -> bool:
     user = getattr(request, "user", None)
-    return user is not None and user.has_perm("leasequeue.view_job")
+    if user is None or not user.has_perm("leasequeue.view_job"):
+        return False
+    if not apps.is_installed("django.contrib.admin"):
+        return True
+    from django.contrib.admin import exceptions, site
+
+    # The admin may limit the user to the jobs of one tenant.
+    try:
+        jobs: Any = site.get_model_admin(Job)
+    except exceptions.NotRegistered:
+        return True
+    is_plain = not hasattr(jobs, "has_summary_permission")
+    return is_plain or jobs.has_summary_permission(request)
 
 
 class HealthView(MonitoringView):

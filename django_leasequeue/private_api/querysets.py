@@ -48,6 +48,11 @@ def is_sliced(queryset: QuerySet[Model, object]) -> bool:
     return queryset.query.is_sliced
 
 
+def has_filters(queryset: QuerySet[Any]) -> bool:
+    """Return whether the queryset has a condition, as after filter(), exclude() or none()."""
+    return bool(queryset.query.has_filters())
+
+
 def without_slice(queryset: AnyQuerySet) -> AnyQuerySet:
     """Return a copy of the queryset without its LIMIT and OFFSET."""
     unsliced = queryset.all()

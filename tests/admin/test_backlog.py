@@ -192,6 +192,7 @@ def test_page_counts_only_the_jobs_of_the_admins_queryset(admin_client, monkeypa
     JobFactory(share="tenant7")
     JobFactory(share="tenant8")
     jobs = Job.objects.filter(share="tenant7")
+    monkeypatch.setattr(JobAdmin, "has_summary_permission", lambda *args: True)
     monkeypatch.setattr(JobAdmin, "get_queryset", lambda self, request: jobs)
     assert set(re.findall(r"tenant\d", page(admin_client, TASKS))) == {"tenant7"}
 

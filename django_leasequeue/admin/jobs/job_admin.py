@@ -66,6 +66,7 @@ from django_leasequeue.admin.workflows.workflow_page import WorkflowPageAdmin
 from django_leasequeue.db.transactions import never_atomic
 from django_leasequeue.jobs.why.causes import get_diagnostics_annotations
 from django_leasequeue.models import Job
+from django_leasequeue.private_api.querysets import has_filters
 from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.steps.reports import current_wait_expression
@@ -332,9 +333,9 @@ class JobAdmin(
         """Return whether the user may see summaries of all jobs, which ignore get_queryset().
 
         That includes the dashboard, errors, tasks, limits, groups, workflows and related jobs.
-        Override this together with get_queryset() to separate tenants.
+        By default, the user may unless get_queryset() has a filter.
         """
-        return True
+        return not has_filters(self.get_queryset(request))
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
         """Return the permissions, with "summary" for the links of app_index.html."""

@@ -158,6 +158,7 @@ def test_permissions(client, user):
 @pytest.mark.parametrize("method", ["has_see_arguments_permission", "get_queryset"])
 def test_subclass_can_hide_messages(admin_client, monkeypatch, method):
     create_failed(DECLINED)
+    monkeypatch.setattr(JobAdmin, "has_summary_permission", lambda *args: True)
     monkeypatch.setattr(JobAdmin, method, lambda self, request: Job.objects.none())
     assert "card declined" not in page(admin_client, ERRORS)
 
