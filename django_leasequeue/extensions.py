@@ -174,7 +174,7 @@ def find_delayed_jobs(limit: int) -> list["Job"]:
 def get_redacted_arguments(job: "Job") -> tuple[Any, Any]:
     """Return a job's `args` and `kwargs` as the admin shows them."""
     values = {"args": job.args, "kwargs": job.kwargs}
-    if redaction := registry.get_redaction(registry.find(job.task), **values):
+    if redaction := registry.get_job_redaction(job):
         values = redaction.redact_columns(values)
     return values["args"], values["kwargs"]
 

@@ -5,15 +5,19 @@ hide_job_data() is applied to a job before any part of the job is rendered.
 
 from typing import Any
 
+from django.core.exceptions import ValidationError
 from django.utils.html import escape
+from django.utils.translation import gettext as _
 
 from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.exceptions import ResultNotStored
+from django_leasequeue.jobs.errors.hidden_values import redact_messages
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.redaction import (
     REDACTED_PLACEHOLDER,
+    Redaction,
     get_arguments_by_name,
 )
 
@@ -53,7 +57,9 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
         job.result = _NOT_STORED_PLACEHOLDER  # The timeline gives the reason.
     if can_view_data:
         job.meta = registry.get_redacted_meta(job)
-        _redact(job, (*SENSITIVE_JOB_FIELDS, "progress"))
+        redaction = registry.get_job_redaction(job)
+        redact_messages(job, redaction)
+        _redact(job, (*SENSITIVE_JOB_FIELDS, "progress"), redaction)
         return
     _set_attributes(
         job,
@@ -66,7 +72,7 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     )
     # Error messages, events and progress text may quote an argument, so hide them too.
     job.errors = _hide_error_messages(job.errors)
-    job.events = events.redact_events(job.events, REDACTED_PLACEHOLDER)
+    job.events = events.redact_events(job.events, lambda *args: REDACTED_PLACEHOLDER)
     if isinstance(job.progress, dict):
         hidden = {
             key: REDACTED_PLACEHOLDER
@@ -85,12 +91,57 @@ def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
             schedule, dict.fromkeys(HIDDEN_SCHEDULE_FIELDS, REDACTED_PLACEHOLDER)
         )
         return
-    _redact(schedule, ("args", "kwargs"))
+    task = registry.find(schedule.task)
+    redaction = registry.get_redaction(task, schedule.args, schedule.kwargs)
+    _redact(schedule, ("args", "kwargs"), redaction)
 
 
-def _redact(row: Job | Schedule, names: tuple[str, ...]) -> None:
+def get_editable_arguments(schedule: Schedule) -> dict[str, Any]:
+    """Return a schedule's `args` and `kwargs` for its form, with the secrets hidden.
+
+    A value that is hidden in part is hidden entirely, since an edit would save its mask.
+    """
+    columns = {"args": schedule.args, "kwargs": schedule.kwargs}
+    redaction = registry.get_redaction(registry.find(schedule.task), **columns)
+    if redaction is None:
+        return columns
+    shown = redaction.redact_columns(columns)
+    for name, values in shown.items():
+        for key, value in _get_items(values).items():
+            if repr(value) != repr(columns[name][key]):
+                values[key] = REDACTED_PLACEHOLDER
+    return shown
+
+
+def restore_hidden_arguments(schedule: Schedule, data: dict[str, Any]) -> None:
+    """Replace the placeholders in the cleaned data of a schedule's form, in place."""
+    # Another task might show the value. An unknown task may just have been renamed.
+    task = registry.find(schedule.task)
+    is_same_task = task is None or task is registry.find(data.get("task", task.name))
+    for name, shown in get_editable_arguments(schedule).items():
+        for key, value in _get_items(data.get(name)).items():
+            if value != REDACTED_PLACEHOLDER:
+                continue
+            if not is_same_task or _get_items(shown).get(key) != value:
+                text = _(
+                    "“[hidden]” keeps a value only in its own place, and for the same task. "
+                    "Enter the value itself."
+                )
+                raise ValidationError({name: text})
+            data[name][key] = getattr(schedule, name)[key]
+
+
+def _get_items(arguments: Any) -> dict[Any, Any]:
+    """Return `args` by position or `kwargs` by name, and nothing for any other value."""
+    if isinstance(arguments, list):
+        return dict(enumerate(arguments))
+    return {**arguments} if isinstance(arguments, dict) else {}
+
+
+def _redact(
+    row: Job | Schedule, names: tuple[str, ...], redaction: Redaction | None
+) -> None:
     """Set `redaction` on the row, and apply it to these fields."""
-    redaction = registry.get_redaction(registry.find(row.task), row.args, row.kwargs)
     _set_attributes(row, {"redaction": redaction})
     if redaction is not None:
         values = {name: getattr(row, name) for name in names}

@@ -29,6 +29,7 @@ from django_leasequeue.schedules.declarations import (
     is_project_module,
 )
 from django_leasequeue.schedules.editing import CODE
+from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.recurrence import MISSED_RUN_THRESHOLD
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
@@ -359,7 +360,9 @@ class Scheduler(BackgroundChore):
     ) -> None:
         """Report why a schedule couldn't create its job, and skip the schedule for a while."""
         if not isinstance(error, UnknownTask):
-            text = storable_text.make_storable_text(safe_str(error), 900)
+            text = storable_text.make_storable_text(
+                self._describe(schedule, error), 900
+            )
             self._report_schedule_error(schedule, f"{type(error).__name__}: {text}")
         # Don't report an unknown task immediately, since a worker with newer code may know it.
         elif -schedule.seconds_until_due > _UNKNOWN_TASK_GRACE_PERIOD.total_seconds():
@@ -369,6 +372,16 @@ class Scheduler(BackgroundChore):
         self._failed_schedule_retry_times[schedule.pk] = (
             clock.now() + _BROKEN_RETRY_SECONDS
         )
+
+    def _describe(self, schedule: _PolledSchedule, error: BaseException) -> str:
+        """Return the error's message without the schedule's hidden arguments."""
+        text = safe_str(error)
+        if redaction := registry.get_registered_redaction(schedule.task):
+            rows = self._schedule_rows.filter(pk=schedule.pk)
+            with self._statement_timeout:
+                stored = rows.values_list("args", "kwargs").first()
+            text = redaction.for_arguments(*stored).redact_text(text) if stored else ""
+        return text
 
     def _report_schedule_error(self, schedule: _PolledSchedule, problem: str) -> None:
         """Store a schedule's error message in its row, and log it once."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, date, datetime, time
@@ -25,6 +25,7 @@ from django_leasequeue.utils import user_code
 
 if TYPE_CHECKING:
     from django_leasequeue.tasks.options import TaskOptions
+    from django_leasequeue.tasks.values.redaction import Redaction
 
 KeyedOption: TypeAlias = Concurrency | Rate | Share | Dedup
 _Option = TypeVar("_Option", bound=KeyedOption)
@@ -40,12 +41,19 @@ _KEY_ARGUMENT_TYPES: tuple[type, ...] = (
 )
 # Matches the start of "{order}", "{order.pk}", "{order[0]}", "{order!s}" and "{order:d}".
 _PLACEHOLDER_RE = re.compile(r"\{(\w+)[}.\[!:]")
+_HIDDEN_ADVICE = (
+    "which the task redacts, but keys aren't hidden. Use another argument, such as an "
+    "account's id, or a function that returns a hash of this one."
+)
 
 
 def validate_key_format(
-    task: str, option: KeyedOption, signature: inspect.Signature
+    task: str,
+    option: KeyedOption,
+    signature: inspect.Signature,
+    redaction: Redaction | None = None,
 ) -> None:
-    """Raise ValueError unless the key is a format string that uses only the task's arguments."""
+    """Raise ValueError unless the key is a format string that uses only visible arguments."""
     description = _describe_key(option, task)
     try:
         parts = list(Formatter().parse(_get_key(option)))
@@ -73,6 +81,8 @@ def validate_key_format(
                 f"{description} names {name!r}, which is not one of the task's arguments "
                 f"({', '.join(argument_names) or 'it has none'})."
             )
+        if redaction is not None and redaction.always_hides(name):
+            raise ValueError(f"{description} names {name!r}, {_HIDDEN_ADVICE}")
 
 
 def with_formatted_key(
@@ -147,6 +157,16 @@ def reject_placeholders(task: TaskOptions, option: Any, arguments: object) -> No
                     "not filled in. Use an f-string. Placeholders work only in a key or "
                     "id that is passed directly to @task."
                 )
+
+
+def reject_hidden_values(
+    task: TaskOptions, keys: Iterable[str], args: Any, kwargs: Any
+) -> None:
+    """Raise ValueError if one of a job's keys contains an argument that the task redacts."""
+    if task.redaction and task.redaction.is_quoted_in("\0".join(keys), args, kwargs):
+        raise ValueError(
+            f"A key or dedup id of {task.name!r} contains an argument {_HIDDEN_ADVICE}"
+        )
 
 
 def _get_key(option: KeyedOption | str) -> str:

@@ -118,6 +118,8 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                     context = record_names(
                         task, *serialization.load_many([args, kwargs])
                     )
+                    if task.redaction is not None:
+                        context = task.redaction.record_parameters(context)
                 if (
                     origin == series.first.dispatched_by
                     and context == series.first.trace_context

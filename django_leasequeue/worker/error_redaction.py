@@ -56,6 +56,8 @@ def get_redactor(job: ClaimedJob) -> Callable[[str], str]:
         with suppress(Exception):
             task = registry.get(job.task)
             rebuilt = rebuild_arguments(task, args, kwargs, job.trace_context)
+    context = job.trace_context and decode_json_column(job.trace_context)
+    redaction = redaction.for_arguments(args, kwargs, context)
     redaction.add_arguments(job.secrets, args, kwargs, rebuilt)
     return job.secrets.remove_from
 

@@ -160,7 +160,6 @@ def test_malformed_values_are_hidden_without_permission(client, user):
 
 
 def test_schedule_arguments_are_hidden_like_job_arguments(client, user):
-    """A schedule's arguments are hidden, except from users who may edit them."""
     schedule = create_schedule(
         every(hours=1, args=["4111-1111"], kwargs={"to": "zo-e"})
     )
@@ -177,7 +176,8 @@ def test_schedule_arguments_are_hidden_like_job_arguments(client, user):
         html = page(client, url)
         assert "4111-" not in html and "zo-e" in html and "ac-me" in html
         grant_permissions(user, "change_schedule")
-        assert "4111-" in page(client, url)
+        html = page(client, url)
+        assert "4111-" not in html and "zo-e" in html
     assert Schedule.objects.get().args == ["4111-1111"]
 
 

@@ -16,6 +16,7 @@ from django_leasequeue.admin.jobs.job_page import CAUSES_ABOUT_OTHER_JOBS
 from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.views import HealthView, MetricsView
 from tests import tasks
 from tests.admin.action_requests import grant_permissions, perform_action
 from tests.admin.pages import (
@@ -141,7 +142,7 @@ def test_no_url_reveals_another_tenant_or_links_to_a_refused_page(client, jobs):
 def test_same_pages_reveal_the_other_tenant_if_summaries_are_allowed(
     client, jobs, monkeypatch
 ):
-    monkeypatch.delattr(type(job_admin), "has_summary_permission")
+    monkeypatch.setattr(job_admin, "has_summary_permission", lambda request: True)
     for name in ("failed", "keyed", "tick"):
         assert find_leaks(get_job_page(client, jobs[name])), name
     for route in ("", "dashboard/", "errors/", "groups/", "workflow/"):
@@ -152,6 +153,15 @@ def test_same_pages_reveal_the_other_tenant_if_summaries_are_allowed(
             page(client, url).partition('class="object-tools"')[2].partition("</ul>")
         )
         assert reverse("admin:leasequeue_job_groups") in tools[0]
+
+
+@pytest.mark.parametrize("view", [HealthView, MetricsView])
+def test_monitoring_views_refuse_a_tenant(rf, user, admin_user, monkeypatch, view):
+    monkeypatch.setattr(admin, "site", site)
+    for request_user in (user, admin_user):
+        request = rf.get("/")
+        request.user = request_user
+        assert (view.as_view()(request).status_code == 403) == (request_user is user)
 
 
 def test_no_url_opens_a_job_of_another_tenant(client, jobs):

@@ -34,10 +34,12 @@ def load_short_arguments(ids: Collection[int], using: str) -> dict[int, str]:
     # Look each task up once, since a lookup of an unknown task imports the task modules.
     find_task = cache(registry.find)
     summaries = {}
-    for pk, name, *texts in rows.values_list("pk", "task", *prefixes):
+    columns = rows.values_list("pk", "task", "trace_context", *prefixes)
+    for pk, name, trace_context, *texts in columns:
         task = find_task(name)
         signature = task.signature if task else None
-        redaction = registry.get_redaction(task, *map(decode_json_column, texts))
+        args, kwargs = map(decode_json_column, texts)
+        redaction = registry.get_redaction(task, args, kwargs, trace_context)
         arguments = [
             argument
             for column, text in zip(_COLUMNS, texts, strict=True)
@@ -53,7 +55,9 @@ def _format_arguments(
     """Yield each argument in `text`, the start of the column, with its name if known."""
     if len(text) > MAX_READ_LENGTH:
         # Incomplete JSON can't be parsed, so it can't be redacted either.
-        yield "…" if redaction else _truncate(text[1:], MAX_SUMMARY_LENGTH // 2)
+        # An extension decides by the complete kwargs whether it hides anything.
+        may_hide = redaction or (column == "kwargs" and registry.argument_redactors)
+        yield "…" if may_hide else _truncate(text[1:], MAX_SUMMARY_LENGTH // 2)
         return
     values = decode_json_column(text)
     if redaction is not None:

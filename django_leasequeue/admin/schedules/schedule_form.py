@@ -11,10 +11,12 @@ from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db import router
 from django.utils import formats, timezone
+from django.utils.crypto import salted_hmac
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import typed_json
+from django_leasequeue.admin import hidden_data
 from django_leasequeue.admin.actions.change_form import JSONField
 from django_leasequeue.admin.base import discover_tasks
 from django_leasequeue.db import database_now
@@ -94,6 +96,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                 name: _hash_field_value(getattr(self.instance, name))
                 for name in EDITABLE_FIELDS
             }
+            self.initial.update(hidden_data.get_editable_arguments(self.instance))
         # Show the time zone in the help text of the start and end times. Otherwise,
         # users may assume that they are in the cron expression's time zone.
         note = _("Time zone: %(zone)s") % {"zone": timezone.get_current_timezone_name()}
@@ -156,6 +159,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                 text = _("%(value)s does not exist in UTC.")
                 self.add_error(name, text % {"value": data[name]})
         if not self.errors and self.instance.pk is not None:
+            hidden_data.restore_hidden_arguments(self.instance, data)
             self._merge_concurrent_changes(data)
         if not self.errors:
             try:
@@ -198,6 +202,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                     "This was changed to %(value)s after you opened the page. Save again to "
                     "replace that with your value."
                 )
+                if name in ("args", "kwargs"):
+                    value = self.initial[name]  # Without the hidden values.
                 self.add_error(name, text % {"value": _format_value(value)})
                 shown[name] = stored[name]
         updated_data: Any = copy(self.data)
@@ -288,7 +294,10 @@ def _add_task_name_suggestions(field: forms.Field) -> None:
 def _hash_field_value(value: Any) -> str:
     if isinstance(value, datetime):
         value = value.replace(microsecond=0)  # The form doesn't show microseconds.
-    return get_definition_digest({"value": value})
+    # With a plain hash, a hidden value could be found by trying all that are likely.
+    return salted_hmac(
+        __name__, get_definition_digest({"value": value}), algorithm="sha256"
+    ).hexdigest()
 
 
 def _format_value(value: Any) -> str:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -30,6 +30,7 @@ from django_leasequeue.jobs.errors.error_places import (
     find_first_member,
     find_place,
 )
+from django_leasequeue.jobs.errors.hidden_values import read_redactions
 from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.jobs.why.causes import get_last_error
 from django_leasequeue.shares.due_times import DUE_AT
@@ -122,23 +123,33 @@ class JobError:
         return self.status == Status.PENDING
 
 
-def read_current_errors(jobs: QuerySet[Job], ids: Iterable[int]) -> Iterator[JobError]:
-    """Yield the current errors of the jobs with these ids, in any order."""
+def read_current_errors(
+    jobs: QuerySet[Job], ids: Iterable[int], *, redacts: bool = True
+) -> Iterator[JobError]:
+    """Yield the current errors of the jobs with these ids, in any order.
+
+    A caller that ignores the messages can save a query with `redacts=False`.
+    """
     table = jobs.model._base_manager.using(jobs.db).order_by()
     for batch in split_into_batches([*ids]):
         rows: Any = db.force_index(db.filter_by_ids(table, batch)).filter(
             db.prevent_index_use(MAY_HAVE_ERROR, using=jobs.db)
         )
         rows = rows.annotate(has_open_steps=has_open_steps_expression())
-        for row in rows.annotate(last_errors=_END_OF_ERRORS, due=DUE_AT).values_list(
+        rows = rows.annotate(last_errors=_END_OF_ERRORS, due=DUE_AT).values_list(
             *("pk", "queue", "task", "status", "round", "claims", "attempts"),
             *("recoveries", "finished_at", "due", "last_errors"),
             *("last_attempted_at", "has_open_steps"),
             named=True,
-        ):
+        )
+        tasks = {row.pk: row.task for row in rows}
+        redactions = read_redactions(jobs, tasks) if redacts else {}
+        for row in rows:
             entry = _decode_last_entry(row.last_errors)
             if row.status == Status.FAILED or _awaits_retry(row, entry):
                 error = StoredError.from_entry(row.task, entry)
+                if redaction := redactions.get(row.pk):
+                    error = replace(error, message=redaction.redact_text(error.message))
                 at = row.finished_at or error.at or row.due
                 yield JobError(
                     row.pk, row.queue, row.status, row.round, row.claims, at, error
@@ -147,10 +158,12 @@ def read_current_errors(jobs: QuerySet[Job], ids: Iterable[int]) -> Iterator[Job
 
 def read_last_errors(jobs: QuerySet[Job]) -> dict[int, dict[str, Any]]:
     """Return get_last_error() of each job by id, without fetching its earlier errors."""
-    return {
-        pk: get_last_error([_decode_last_entry(text)])
-        for pk, text in jobs.values_list("pk", _END_OF_ERRORS)
-    }
+    rows = jobs.values_list("pk", "task", _END_OF_ERRORS)
+    errors = {pk: get_last_error([_decode_last_entry(text)]) for pk, _, text in rows}
+    tasks = {pk: task for pk, task, _ in rows}
+    for pk, redaction in read_redactions(jobs, tasks).items():
+        errors[pk]["message"] = redaction.redact_text(errors[pk]["message"])
+    return errors
 
 
 def _decode_last_entry(text: str) -> dict[str, Any]:

@@ -17,11 +17,15 @@ from django_leasequeue import history, typed_json
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.fields import DATABASE_NOW, BrokenJSON, JSONTextField
 from django_leasequeue.history import Event
-from django_leasequeue.jobs.errors.error_filter import read_current_errors
+from django_leasequeue.jobs.errors.error_filter import (
+    read_current_errors,
+    read_last_errors,
+)
+from django_leasequeue.jobs.errors.hidden_values import redact_messages
 from django_leasequeue.jobs.errors.stored_logs import LOG_KEYS, format_log_lines
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.jobs.search import JobSearch, find_newest_matches
-from django_leasequeue.jobs.why.causes import CauseKind, get_last_error, summarize_error
+from django_leasequeue.jobs.why.causes import CauseKind, summarize_error
 from django_leasequeue.jobs.why.obstacles import (
     Obstacle,
     PendingState,
@@ -235,8 +239,8 @@ def _build_note_column(
         if job.status == Status.FAILED or is_retrying(job, job.now)
     )
     for ids in sorted_id_batches(with_error):
-        for pk, errors in context.jobs.filter(pk__in=ids).values_list("pk", "errors"):
-            parts = (notes.get(pk), summarize_error(get_last_error(errors)))
+        for pk, error in read_last_errors(context.jobs.filter(pk__in=ids)).items():
+            parts = (notes.get(pk), summarize_error(error))
             notes[pk] = "; ".join(filter(None, parts))
     running = [job for job in jobs if job.status == Status.RUNNING]
     names = Worker.objects.using(context.database).live().values_list("name", flat=True)
@@ -355,6 +359,8 @@ def show_job(context: CommandContext) -> str | None:
     if job is None:
         return f"There is no job {pk} in database {context.database!r}."
     hide_attached_key(job)
+    redaction = registry.get_job_redaction(job)
+    redact_messages(job, redaction)
     with reading_result_column():
         columns = {
             field.name: getattr(job, field.attname) for field in _get_ordered_fields()
@@ -363,9 +369,9 @@ def show_job(context: CommandContext) -> str | None:
     columns["meta"] = registry.get_redacted_meta(job)
     steps = _fetch_steps(job)
     columns["failed_steps"] = failed_steps = count_failed_steps(job) if steps else 0
-    redaction = registry.get_redaction(registry.find(job.task), job.args, job.kwargs)
     if redaction is not None:
         columns = redaction.redact_columns(columns)
+        job.progress = columns["progress"]  # The timeline shows it too.
         for step in steps:
             step.result = redaction.redact_result(step.result)
         if redaction.reason:

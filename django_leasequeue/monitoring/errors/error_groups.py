@@ -199,7 +199,7 @@ def _find_causes_before(
         earlier = find_failed_jobs(jobs, MAX_EARLIER_FAILURES, until=since, tasks=tasks)
         known.update(
             job.error.cause_id
-            for job in read_current_errors(jobs, earlier.ids)
+            for job in read_current_errors(jobs, earlier.ids, redacts=False)
             if job.at < since
         )
     repeated = [

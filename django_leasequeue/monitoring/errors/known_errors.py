@@ -42,7 +42,7 @@ def record_known_errors(jobs: QuerySet[Job]) -> None:
     ids = find_failed_jobs(jobs, MAX_JOBS_PER_RECORDING, since=since).ids
     ids += find_pending_jobs(jobs, MAX_JOBS_PER_RECORDING)[0]
     seen: dict[str, KnownError] = {}
-    for job in read_current_errors(jobs, ids):
+    for job in read_current_errors(jobs, ids, redacts=False):
         error = job.error
         name = make_storable_text(
             error.exception_class, MAX_CLASS_OR_WORKER_NAME_LENGTH

@@ -2,7 +2,7 @@
 
 The job's row keeps the real values, since the task needs them. They are replaced when
 the job is displayed. Error messages may quote an argument, so hidden values are removed
-from errors before they are stored.
+from errors before they are stored, and again when they are displayed.
 """
 
 import html
@@ -12,6 +12,7 @@ from base64 import b64encode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, time
 from enum import Enum
+from functools import cached_property
 from typing import Any
 from urllib.parse import quote
 from uuid import UUID
@@ -32,6 +33,11 @@ REDACT_RESULT_KEY = "return"
 # The minimum length of a sensitive value that is removed from error messages. Shorter
 # values would match unrelated text.
 MIN_SECRET_LENGTH = 4
+# The minimum length of a sensitive value that a key is refused for. A password such as
+# "user" must not make a dispatch fail.
+_MIN_LENGTH_IN_KEY = 12
+# The key in Job.trace_context of the task's positional parameters at the dispatch.
+PARAMETERS_KEY = "parameters"
 # The characters that libraries leave unencoded in a form value, a path, a query string
 # and a whole URL.
 _SAFE_URL_CHARACTERS = ("", "/", "/?:@!$'()*,", "/?:@!$'()*,;=&+#%[]")
@@ -102,10 +108,11 @@ class Secrets:
     """The strings to remove from a job's messages. Any thread may use this object."""
 
     def __init__(self) -> None:
-        # A string's encodings take up to fifty times its memory. So the string waits in
-        # `_unencoded` until a message is long enough to contain it. Both keys are lengths.
+        # A string's encodings take up to fifty times its memory. So the string waits here,
+        # under its length, until a message is long enough to contain it.
         self._unencoded: dict[int, set[str]] = {}
-        self._by_length: dict[int, set[str]] = {}
+        self._forms: set[str] = set()
+        self._lengths_by_prefix: dict[str, set[int]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._unencoded)
@@ -122,18 +129,28 @@ class Secrets:
         for length, waiting in self._unencoded.copy().items():
             for secret in waiting.copy() if length <= len(text) else ():
                 for form in _iter_encodings(secret):
-                    self._by_length.setdefault(len(form), set()).add(form)
+                    self._forms.add(form)
+                    prefix = form[:MIN_SECRET_LENGTH]
+                    self._lengths_by_prefix.setdefault(prefix, set()).add(len(form))
                 # Discard the secret last, so that another thread can't miss it.
                 waiting.discard(secret)
-        # Replace the longest strings first, since they may contain shorter ones.
-        for length in sorted(self._by_length, reverse=True):
-            secrets, starts = self._by_length[length], range(len(text) - length + 1)
-            # A job with thousands of steps must not search each log line for every result.
-            if len(secrets) > len(starts):
-                secrets = secrets & {text[start : start + length] for start in starts}
-            for secret in sorted(secrets):
-                text = text.replace(secret, REDACTED_PLACEHOLDER)
-        return text
+        parts, done = [], 0
+        for start, end in self._find(text) if self._forms else ():
+            # Secrets that overlap share a placeholder.
+            if start >= done:
+                parts += [text[done:start], REDACTED_PLACEHOLDER]
+            done = max(done, end)
+        return "".join([*parts, text[done:]])
+
+    def _find(self, text: str) -> Iterator[tuple[int, int]]:
+        """Yield the start and end of each secret. The text is read once for all of them."""
+        for start in range(len(text)):
+            prefix = text[start : start + MIN_SECRET_LENGTH]
+            if prefix in self._lengths_by_prefix:
+                for length in self._lengths_by_prefix[prefix].copy():
+                    end = start + length
+                    if end <= len(text) and text[start:end] in self._forms:
+                        yield start, end
 
 
 class Redaction:
@@ -149,7 +166,7 @@ class Redaction:
         reason: Promise | None = None,
     ) -> None:
         self._redact_option, self._signature, self.reason = redact, signature, reason
-        self._argument_secrets = Secrets()
+        self._arguments: tuple[Any, Any] = [], {}
         parameters = list(signature.parameters.values()) if signature else []
         self._positional_parameter_names = (
             user_code.get_positional_parameter_names(signature) if signature else []
@@ -158,24 +175,65 @@ class Redaction:
             parameter.kind: parameter.name for parameter in parameters
         }
 
-    def for_arguments(self, args: Any, kwargs: Any) -> "Redaction":
+    def record_parameters(self, trace_context: Any) -> Any:
+        """Return a new job's trace context, with the parameters that its `args` stand for."""
+        names = self._positional_parameter_names
+        return {**(trace_context or {}), PARAMETERS_KEY: names}
+
+    def for_arguments(
+        self, args: Any, kwargs: Any, trace_context: Any = None
+    ) -> "Redaction":
         """Return the redaction for a job or a schedule with these stored arguments."""
         if self._signature is None:
             return self
+        if self._fits(args, kwargs, trace_context):
+            redaction = Redaction(self._redact_option, self._signature)
+        else:
+            # A secret may have another name or position than it has in today's code.
+            redaction = Redaction(None, reason=_OUTDATED_REASON)
+        redaction._arguments = args, kwargs
+        return redaction
+
+    def _fits(self, args: Any, kwargs: Any, trace_context: Any) -> bool:
+        """Return whether each argument still belongs to the parameter that it was passed for."""
+        assert self._signature is not None
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError:
-            # A secret may have another name or position than it has in today's code.
-            return _REDACT_OUTDATED
-        redaction = Redaction(self._redact_option, self._signature)
-        self.add_arguments(redaction._argument_secrets, args, kwargs)
-        return redaction
+            return False
+        is_dict = isinstance(trace_context, dict)
+        recorded = trace_context.get(PARAMETERS_KEY) if is_dict else None
+        if not isinstance(recorded, list):
+            return True
+        return recorded[: len(args)] == self._positional_parameter_names[: len(args)]
+
+    @cached_property
+    def _argument_secrets(self) -> Secrets:
+        secrets = Secrets()
+        self.add_arguments(secrets, *self._arguments)
+        return secrets
+
+    def redact_text(self, text: Any) -> Any:
+        """Return a stored message without the hidden values given to for_arguments()."""
+        is_text = isinstance(text, str)
+        return self._argument_secrets.remove_from(text) if is_text else text
+
+    def is_quoted_in(self, key: str, args: Any, kwargs: Any) -> bool:
+        """Return whether a key contains a hidden argument that is too long for a coincidence."""
+        hidden, shown = [], []
+        for name, value in self._get_named_arguments(args, kwargs):
+            shown.append(self._redact_value(name, value))
+            if shown[-1] is not value and len(str(value)) >= _MIN_LENGTH_IN_KEY:
+                hidden.append(str(value))
+        quoted = [text for text in hidden if text in key]
+        return any(
+            all(text not in form for form in _iter_string_forms(shown))
+            for text in quoted
+        )
 
     def redact_columns(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of a job's column values with the arguments and result redacted."""
-        return {
-            name: self._redact_column(name, value) for name, value in values.items()
-        }
+        return {name: self.redact_column(name, value) for name, value in values.items()}
 
     def hides(self, name: str, value: Any) -> bool:
         """Return whether this value of a parameter is hidden, entirely or in part."""
@@ -245,7 +303,8 @@ class Redaction:
             if (shown := self._redact_value(name, value)) is not value:
                 secrets.add([value, received], shown)
 
-    def _redact_column(self, column: str, value: Any) -> Any:
+    def redact_column(self, column: str, value: Any) -> Any:
+        """Return the value to show for a column of a job, or for the reason of an event."""
         if value is None:
             return None
         if column in ("args", "next_args"):
@@ -263,8 +322,11 @@ class Redaction:
             }
         if column == "trace_context" and isinstance(value, dict) and NAMES_KEY in value:
             return {**value, NAMES_KEY: REDACTED_PLACEHOLDER}
-        if column == "progress" and isinstance(value, dict) and "data" in value:
-            return {**value, "data": self._redact_progress_data(value["data"])}
+        if column == "progress" and isinstance(value, dict):
+            hide = {"text": self.redact_text, "data": self._redact_progress_data}
+            return value | {key: hide[key](value[key]) for key in hide if key in value}
+        if column == "reason":
+            return self.redact_text(value)
         return self.redact_result(value) if column == "result" else value
 
     def _redact_progress_data(self, data: Any) -> Any:
@@ -333,12 +395,9 @@ REDACT_ALL = Redaction(
         "see which values it redacts. You can read them in manage.py shell."
     ),
 )
-_REDACT_OUTDATED = Redaction(
-    None,
-    reason=gettext_lazy(
-        "Arguments and results are hidden, because the task redacts values, and the "
-        "arguments no longer fit its parameters. You can read them in manage.py shell."
-    ),
+_OUTDATED_REASON = gettext_lazy(
+    "Arguments and results are hidden, because the task redacts values, and the "
+    "arguments no longer fit its parameters. You can read them in manage.py shell."
 )
 
 

@@ -248,6 +248,14 @@ def test_system_exit_in_receiver_does_not_stop_the_scheduler(default_scheduler):
     assert "SystemExit" in Schedule.objects.get(name="bad").problem
 
 
+def test_problem_has_no_hidden_argument(default_scheduler, caplog):
+    with temporary_task(lambda token: None, name="sync", redact="token", dedup=int):
+        create_schedule(ago=INTERVAL + HALF_INTERVAL, task="sync", args=["swordfish"])
+        default_scheduler.run_once()
+    assert Schedule.objects.get().problem.endswith("base 10: '[hidden]'")
+    assert "swordfish" not in caplog.text
+
+
 def test_each_schedule_gets_its_own_statement_timeout(default_scheduler, monkeypatch):
     """With a shared timeout, the last of many schedules would be interrupted."""
     create_schedule(name="a", ago=INTERVAL + HALF_INTERVAL)

@@ -167,3 +167,47 @@ def test_text_with_braces_stays_text(text):
         assert get_keys(job) == {key}
         Job.objects.all().change(concurrency=f"new:{key}")
     assert Job.objects.get().concurrency_key == f"new:{key}"
+
+
+TOKEN = "k7Qx92mfZr41"
+
+
+@pytest.mark.parametrize("name", ["dedup", "concurrency", "rate", "share"])
+def test_placeholder_for_a_hidden_argument_is_refused(name):
+    option = {name: get_options("api:{other}")[name]}
+    with (
+        pytest.raises(ValueError, match="'other', which the task redacts"),
+        temporary_task(book, redact="other", **option),
+    ):
+        pass
+
+
+@pytest.mark.parametrize("name", ["dedup", "concurrency", "rate", "share"])
+def test_key_with_a_hidden_argument_is_refused_at_the_dispatch(name):
+    def mask(name, value):
+        return "…" if name == "other" else value
+
+    literal = {name: get_options(f"api:{TOKEN}")[name]}
+    template = {name: get_options("api:{other}")[name]}
+    for declared, given in [({}, literal), (template, {})]:
+        with (
+            temporary_task(book, redact=mask, **declared) as task,
+            pytest.raises(ValueError, match="which the task redacts") as raised,
+        ):
+            task.using(**given).dispatch(None, TOKEN)
+        assert TOKEN not in str(raised.value)
+    assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize(
+    "user, password",
+    [(7, "password"), ("ann@example.com", "ann@example.com"), (7, {"id": 7})],
+)
+def test_key_may_contain_a_hidden_argument_by_coincidence(user, password):
+    with temporary_task(
+        lambda user, password: None,
+        name="set",
+        redact="password",
+        dedup="password:{user}",
+    ) as task:
+        assert task.dispatch(user, password).job.dedup_id == f"password:{user}"

@@ -289,6 +289,27 @@ def test_encoded_values_are_removed_from_errors(encode):
     assert outcome.error["message"].strip("b'\"=") == REDACTED_PLACEHOLDER
 
 
+def test_overlapping_secrets_leave_no_part():
+    secrets = Secrets()
+    secrets.add(["key-12", "12-and-more", "and-"], None)
+    assert secrets.remove_from("a key-12-and-more, key-1") == "a [hidden], key-1"
+
+
+def test_text_is_read_once_for_all_secrets():
+    class Text(str):
+        reads = 0
+
+        def __getitem__(self, index):
+            Text.reads += len(part := super().__getitem__(index))
+            return part
+
+    addresses, secrets = [f"customer.{n}@example.com" for n in range(500)], Secrets()
+    secrets.add(addresses, None)
+    text = Text(", ".join(addresses))
+    assert secrets.remove_from(text) == ", ".join([REDACTED_PLACEHOLDER] * 500)
+    assert len(text) < Text.reads < 20 * len(text)
+
+
 def test_secrets_are_found_among_thousands():
     secrets = Secrets()
     secrets.add([f"code{number}" for number in range(3000)], None)
