@@ -1,7 +1,13 @@
 """The base class, argparse actions and argparse types shared by the management commands."""
 
-import sys
-from argparse import SUPPRESS, Action, ArgumentParser, ArgumentTypeError, Namespace
+from argparse import (
+    SUPPRESS,
+    Action,
+    ArgumentError,
+    ArgumentParser,
+    ArgumentTypeError,
+    Namespace,
+)
 from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any, TypeVar
@@ -21,12 +27,12 @@ T = TypeVar("T")
 class StrictOptionsCommand(BaseCommand):
     """A management command with stricter option handling.
 
-    It warns about an option that is repeated with different values, and validates keyword
+    It refuses an option that is repeated with different values, and validates keyword
     arguments passed to call_command().
     """
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        warn_about_repeated_options(parser)
+        reject_repeated_options(parser)
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Validate the options, then run the command.
@@ -72,13 +78,13 @@ class SubcommandParser(CommandParser):
         return super().parse_known_args(remaining, namespace)
 
 
-def warn_about_repeated_options(parser: ArgumentParser) -> None:
-    """Make a parser warn about options that are repeated with different values.
+def reject_repeated_options(parser: ArgumentParser) -> None:
+    """Make a parser refuse options that are repeated with different values.
 
     Call this before adding any options, since it changes the default argparse action
     that they get.
     """
-    parser.register("action", None, KeepLastValueAction)
+    parser.register("action", None, SingleValueAction)
     parser.set_defaults(parser=parser)
 
 
@@ -88,12 +94,8 @@ def warn_about_repeated_options(parser: ArgumentParser) -> None:
 _SEEN_OPTIONS_ATTR = "given_options"
 
 
-class KeepLastValueAction(Action):
-    """Store an option's last value, and print a warning if an earlier one differs.
-
-    The user may be overriding an option that a wrapper script passes, or may expect both
-    values to apply.
-    """
+class SingleValueAction(Action):
+    """Store an option's value, and refuse a second one, since the user may mean both."""
 
     def __call__(
         self,
@@ -105,26 +107,27 @@ class KeepLastValueAction(Action):
         seen_options = vars(namespace).setdefault(_SEEN_OPTIONS_ATTR, set())
         first = getattr(namespace, self.dest, None)
         if self.option_strings and self.dest in seen_options and first != values:
-            values, advice = self.merge_repeated_values(first, values)
-            sys.stderr.write(f"{self.option_strings[0]} is given twice. {advice}\n")
+            values = self.merge_repeated_values(first, values)
         seen_options.add(self.dest)
         setattr(namespace, self.dest, values)
 
-    def merge_repeated_values(self, first: Any, second: Any) -> tuple[Any, str]:
-        """Return the value to store for a repeated option, and a sentence for the user."""
-        # JSON may contain a job's hidden arguments.
-        if isinstance(second, list | dict):
-            return second, "Using the last value."
-        return second, f"Using {second}, not {first}."
+    def merge_repeated_values(self, first: Any, second: Any) -> Any:
+        """Return the value to store for an option that has two different values."""
+        raise ArgumentError(self, "takes one value. Run the command once for each.")
 
 
-class JoinWithCommasAction(KeepLastValueAction):
+class KeepLastValueAction(SingleValueAction):
+    """Store an option's last value."""
+
+    def merge_repeated_values(self, first: Any, second: Any) -> Any:
+        return second
+
+
+class JoinWithCommasAction(SingleValueAction):
     """Store a comma-separated list. Repeating the option appends to the list."""
 
-    def merge_repeated_values(self, first: str, second: str) -> tuple[str, str]:
-        # Earlier releases kept only the last list.
-        both = f"{first},{second}"
-        return both, f"Using both, as in {self.option_strings[0]} {both}."
+    def merge_repeated_values(self, first: str, second: str) -> str:
+        return f"{first},{second}"
 
 
 # --- The --database option
@@ -134,6 +137,7 @@ def add_database_argument(parser: ArgumentParser) -> None:
     """Add the --database option, which get_database_alias() reads."""
     parser.add_argument(
         "--database",
+        action=SingleValueAction,
         choices=tuple(connections),
         help="The alias of the database that holds the jobs.",
     )

@@ -128,10 +128,6 @@ def build_commands(
     # The queue may be paused or resumed before the command ends.
     states = ["ready", "paused", *(entry.state for entry in parts)]
     options += [("state", state) for state in dict.fromkeys(states)]
-    count = sum(entry.jobs for entry in parts)
-    if count >= MAX_COUNTED_JOBS:
-        # Leave room for the estimate's error and for new jobs.
-        options.append(("limit", str(2 * count)))
     if using != router.db_for_write(Job):
         options.append(("database", using))
     text = shlex.join(f"--{flag}={value}" for flag, value in options if value)

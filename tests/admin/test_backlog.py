@@ -15,7 +15,6 @@ from django_leasequeue.admin import base
 from django_leasequeue.admin.job_list import job_range
 from django_leasequeue.admin.jobs.job_admin import JobAdmin
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.rows import batching
 from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import GroupWait, Job, Queue
 from django_leasequeue.monitoring import backlog
@@ -173,19 +172,10 @@ def test_printed_commands_change_only_the_due_jobs_of_the_flood(position):
     assert result["cancelled" if position % 2 else "changed"] == [job.pk for job in due]
 
 
-def test_long_action_reports_its_progress(monkeypatch, capsys):
-    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
-    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_ACTION", 4)
-    add(8, "a")
-    assert "Handled 4 of 8 jobs.\n" in run("cancel", "--task=a", "--limit=9", "--yes")
-    assert not capsys.readouterr().err
-    assert json.loads(run("delete", "--task=a", "--limit=9", "--yes", "--json"))
-
-
-def test_commands_name_the_limit_and_the_database():
+def test_commands_name_the_database():
     entry = backlog.BacklogEntry("a", "q", "ready", 40_000, "estimate")
     for command in backlog.build_commands("task", [entry], "other"):
-        assert command.endswith("--limit=80000 --database=other")
+        assert command.endswith("--state=paused --database=other")
 
 
 def test_page_counts_only_the_jobs_of_the_admins_queryset(admin_client, monkeypatch):
@@ -247,9 +237,3 @@ def test_jobs_that_ran_meanwhile_are_not_called_missing(monkeypatch, capsys):
     with pytest.raises(CommandError, match="not changed"):
         call_command("jobs", *get_commands()[0])
     assert "a worker ran them" in capsys.readouterr().out
-
-
-def test_truncated_selection_advises_a_higher_limit(capsys):
-    add(2, "a")
-    run("cancel", "--task=a", "--limit=1", "--yes")
-    assert "Raise --limit" in capsys.readouterr().err

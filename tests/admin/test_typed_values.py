@@ -87,7 +87,7 @@ def test_change_form_keeps_types(admin_client, paint):
     assert (repr(row(job)["args"]), repr(row(job)["kwargs"])) == expected
     for changed, message in (
         ({"args": '[UUID("x")]'}, "Enter a valid JSON."),
-        ({"kwargs": '{"color": Color("green")}'}, "is written as Color(...)"),
+        ({"kwargs": '{"color": Color("green")}'}, "must be Color("),
     ):
         response = admin_client.post(url, change_form_data(html, **changed))
         assert message in response.content.decode()

@@ -102,11 +102,17 @@ class JobChangeForm(forms.Form):
         **_get_form_field_kwargs("run_at"),
         widget=forms.DateTimeInput({"type": "datetime-local"}),
     )
+    let_expire = forms.BooleanField(
+        label=_("Let jobs expire"),
+        required=False,
+        help_text=_("Also postpone jobs beyond their expiry. They will never run."),
+    )
     max_attempts = forms.IntegerField(**_get_form_field_kwargs("max_attempts"))
     args = JSONField(
         **_get_form_field_kwargs("args"),
         help_text=_(
-            "These and the keyword arguments replace all arguments of the job."
+            "If you fill in both kinds of arguments, they replace all arguments of the "
+            "job. Otherwise, its other arguments are kept."
         ),
     )
     kwargs = JSONField(**_get_form_field_kwargs("kwargs"))
@@ -141,8 +147,6 @@ class JobChangeForm(forms.Form):
             for name in _ARGUMENT_FIELDS:
                 del self.fields[name]
         self._jobs, self._ids = jobs, ids
-        # One job's expiry must not keep the other jobs from being postponed.
-        self._let_expire = len(ids) > 1
 
     @property
     def changes(self) -> dict[str, Any]:
@@ -152,20 +156,18 @@ class JobChangeForm(forms.Form):
             changed.update(_ARGUMENT_FIELDS)
         values = {name: self.cleaned_data.get(name) for name in changed}
         values = {name: new for name, new in values.items() if new not in (None, "")}
-        # The help text says that both are replaced, so change() needn't warn.
-        if values.keys() & _ARGUMENT_FIELDS:
+        if "args" in self.initial and "args" in changed:
+            # The form showed all arguments, so an emptied field removes its own.
             return {"args": [], "kwargs": {}, **values}
         return values
 
     def clean(self) -> dict[str, Any]:
         """Reject invalid values, with the same error messages as dispatch()."""
         if not self.errors:
-            if not self.changes:
+            if self.changes.keys() <= {"let_expire"}:
                 raise ValidationError(_("Enter at least one value to change."))
             if (
-                error_message := get_change_error(
-                    self._jobs, self._ids, self._let_expire, **self.changes
-                )
+                error_message := get_change_error(self._jobs, self._ids, **self.changes)
             ) is not None:
                 raise ValidationError(error_message)
         return self.cleaned_data

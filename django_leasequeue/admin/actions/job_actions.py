@@ -55,7 +55,6 @@ from django_leasequeue.admin.errors.cause_descriptions import describe_selected_
 from django_leasequeue.admin.job_list.job_list import START_ID_VAR
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.jobs.actions import retry
-from django_leasequeue.jobs.actions.change import ChangeRequest
 from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
 from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.shown_states import (
@@ -517,10 +516,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
         options |= {} if form is None else form.changes
         shown = parse_shown_states(request)
         table = Job.objects.using(alias)
-        expiring = []
-        if job_action is MODIFY_ACTION:
-            expiring = ChangeRequest(**options).find_jobs_due_after_expiry(table, ids)
-            options["let_expire"] = True
         id_batches = (
             retry.split_into_retry_batches(table, ids)
             if job_action.retries_jobs
@@ -590,13 +585,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self._show_result_messages(request, job_action, results)
         if warning := _get_suspended_jobs_warning(rescheduled):
             self.message_user(request, warning, messages.WARNING)
-        if lost := dict.fromkeys(results.get("changed", {}).keys() & expiring):
-            text = _(
-                "These jobs now expire before they are due, and won't run: %(jobs)s."
-            )
-            self.message_user(
-                request, text % {"jobs": format_job_ids(lost)}, messages.WARNING
-            )
         if retried and "refused" not in results:
             cancelled = followers.get_dependents_still_cancelled(table, retried)
             self._warn_about_cancelled_dependents(request, cancelled)

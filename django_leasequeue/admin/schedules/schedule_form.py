@@ -28,6 +28,7 @@ from django_leasequeue.schedules.declarations import get_definition_digest
 from django_leasequeue.schedules.times import CRON, expand_cron_shortcut
 from django_leasequeue.schedules.warnings import reject_mistakes
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import get_manual_tasks
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
 from django_leasequeue.tasks.tracebacks import safe_str
@@ -237,6 +238,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             )
             self.add_error("task", text % {"name": task.name})
         else:
+            if {"task", "args", "kwargs"} & {*self.changed_data}:
+                check_argument_types(task.name, schedule.args, schedule.kwargs)
             firing.validate_schedule(schedule)
             # Raises if the edit would give the number of a removed member a new meaning.
             edited = {

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from django.db.models import QuerySet
 
@@ -18,6 +18,7 @@ BATCH_SIZE = 500
 # Seconds to retry a batch's transaction after transient database errors.
 RETRY_SECONDS = 10.0
 T = TypeVar("T")
+ItemsT = TypeVar("ItemsT", bound=Sequence[Any])
 ResultT = TypeVar("ResultT", bound=tuple[set[int] | dict[int, Any], ...])
 
 
@@ -26,11 +27,11 @@ def sorted_id_batches(ids: Iterable[int]) -> Iterator[list[int]]:
     return split_into_batches(sorted(ids))
 
 
-def split_into_batches(items: list[T], size: int | None = None) -> Iterator[list[T]]:
-    """Yield the items in their order, in lists of at most `size` or else BATCH_SIZE."""
+def split_into_batches(items: ItemsT, size: int | None = None) -> Iterator[ItemsT]:
+    """Yield the items in their order, in slices of at most `size` or else BATCH_SIZE."""
     size = size or BATCH_SIZE
     for start in range(0, len(items), size):
-        yield items[start : start + size]
+        yield cast(ItemsT, items[start : start + size])
 
 
 def filter_in_batches(

@@ -6,7 +6,6 @@ from typing import Any
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.why.causes import CauseKind
-from django_leasequeue.management.actions.argument_types import iter_type_errors
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     validate_nonempty_argument,
@@ -20,6 +19,7 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Job
 from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
+from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import DispatchRefused, ManualTask, get_manual_task
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.utils.parsing import parse_json
@@ -118,13 +118,12 @@ def run(context: CommandContext) -> str | None:
         task = get_manual_task(arguments["task"])
         args = _parse_arguments(task, "--args", arguments["task_args"], list)
         kwargs = _parse_arguments(task, "--kwargs", arguments["kwargs"], dict)
-        if errors := [*iter_type_errors(task, args, kwargs)]:
-            raise DispatchRefused("\n".join(errors))
+        check_argument_types(task.name, args, kwargs)
         with dispatched_by(f"manage.py jobs dispatch: {by}".removesuffix(": ")):
             job, outcome = task.dispatch(
                 Job.objects.using(context.database), args, kwargs, options
             )
-    except (UnknownTask, DispatchRefused) as error:
+    except (UnknownTask, DispatchRefused, TypeError) as error:
         raise usage_error(format_error(error)) from None
     if outcome is DispatchOutcome.ADDED:
         message = f"Job {job.pk} was dispatched to the queue {job.queue!r}."

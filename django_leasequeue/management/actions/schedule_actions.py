@@ -13,7 +13,6 @@ from django_leasequeue.exceptions import (
     UndiscoverableTask,
     UnknownTask,
 )
-from django_leasequeue.management.actions.argument_types import iter_type_warnings
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_duration_argument,
@@ -32,6 +31,8 @@ from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules.listing import get_task_label
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.shares import Share
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.recurrence import cron, every
 from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker.reporting.log import plural
@@ -225,22 +226,25 @@ def _create_or_update_schedule(
     ):
         if isinstance(options.get(option), dict):
             options[option] = option_class(**options[option])
+    given = flags | options
+    args, kwargs = given.get("args") or [], given.get("kwargs") or {}
+    check_argument_types(task, given.get("args"), given.get("kwargs"))
+    if found := registry.find(task):
+        # A recurrence doesn't know its task, so it needs the real tuples and enum members.
+        args, kwargs = found.annotations.rebuild_arguments(args, kwargs)
+    flags |= {"args": args, "kwargs": kwargs}
     if "cron" in flags:
         recurrence = cron(flags.pop("cron"), **flags)
     else:
         recurrence = every(seconds=flags.pop("every"), **flags)
     previous = rows.filter(name=name).first()
     schedule = rows._put_without_warnings(name, task, recurrence, **options)
-    if previous and (
-        reset := _find_reset_options(previous, schedule, {*flags, *options})
-    ):
+    if previous and (reset := _find_reset_options(previous, schedule, {*given})):
         context.stderr.write_text(
             f"Warning: these omitted options were reset: {', '.join(reset)}. To keep them, "
             "repeat the command with all options."
         )
     _print_warnings(context, [schedule])
-    for text in iter_type_warnings(schedule.task, schedule.args, schedule.kwargs):
-        context.stderr.write_text(text)
     next_tick = _format_time(schedule.next_tick) or f"none, it is {schedule.state}"
     bounds = "".join(
         f" {label}: {_format_time(at)}."
@@ -287,13 +291,13 @@ def _pause_resume_or_remove_schedule(
 def _run_schedule_now(
     context: CommandContext, rows: ScheduleQuerySet, action_options: dict[str, Any]
 ) -> str | None:
+    args, kwargs = action_options.get("args"), action_options.get("kwargs")
+    for task in rows.values_list("task", flat=True):
+        check_argument_types(task, args, kwargs)
     dispatches = rows.run_now(**action_options)
     if not dispatches:
         return "The schedule was removed in the meantime."
     [(job, outcome)] = dispatches
-    args, kwargs = action_options.get("args"), action_options.get("kwargs")
-    for text in iter_type_warnings(job.task, args, kwargs):
-        context.stderr.write_text(text)
     _print_result(
         context,
         f"Job {job.pk}: {outcome.value}.",

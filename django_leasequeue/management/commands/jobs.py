@@ -25,7 +25,7 @@ from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     SubcommandParser,
     get_database_alias,
-    warn_about_repeated_options,
+    reject_repeated_options,
 )
 from django_leasequeue.management.job_selection import (
     CommandContext,
@@ -136,7 +136,7 @@ class Command(StrictOptionsCommand):
             subparser = subparsers.add_parser(
                 name, help=subcommand.help, description=subcommand.help
             )
-            warn_about_repeated_options(subparser)
+            reject_repeated_options(subparser)
             subcommand.add_arguments(subparser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
@@ -171,6 +171,9 @@ class Command(StrictOptionsCommand):
                 warn=stderr.write_text,
             )
             context = CommandContext(database, stdout, stderr, arguments, time_messages)
-            error_message = SUBCOMMANDS[subcommand].run(context)
+            try:
+                error_message = SUBCOMMANDS[subcommand].run(context)
+            except KeyboardInterrupt:
+                error_message = "Interrupted."
         if error_message:
             raise CommandError(error_message, returncode=1)

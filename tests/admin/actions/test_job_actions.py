@@ -242,7 +242,7 @@ def test_change_single_job(admin_client):
     ("sent", "expected_text"),
     [
         ({"priority": "101"}, "priority must be between -100 and 100"),
-        ({"args": "[1]"}, "fit tests.tasks.add"),
+        ({"args": "[1, 2, 3, 4]"}, "fit tests.tasks.add"),
         ({"args": "[1"}, "Enter a valid JSON."),
         ({"run_at": "soon"}, "Enter a valid date/time."),
     ],
@@ -253,6 +253,21 @@ def test_invalid_change_is_rejected(admin_client, sent, expected_text):
     html = admin_client.post(f"{JOBS}{job.pk}/modify/", sent).content.decode()
     assert expected_text in html and "Nothing was changed: see below." in html
     assert row(job) == before and log_entries() == []
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("typed", [{"args": "[8]"}, {"kwargs": '{"shop": 8}'}])
+def test_change_keeps_a_redacted_argument(admin_client, typed):
+    def sync(shop, full=False, token=""):
+        pass
+
+    with temporary_task(sync, redact="token") as task:
+        job = task.dispatch(7, True, token="s3cret").job
+        url = f"{JOBS}{job.pk}/modify/"
+        data = change_form_data(page(admin_client, url), **typed)
+        assert "s3cret" not in admin_client.post(url, data, follow=True).text
+    assert (row(job)["args"], row(job)["kwargs"]) == ([8, True], {"token": "s3cret"})
+    assert "s3cret" not in str(row(job)["events"])
 
 
 def test_change_reports_error_from_dedup_function(admin_client):

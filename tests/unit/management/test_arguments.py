@@ -13,7 +13,7 @@ from django.core.management import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_leasequeue.management.arguments import KeepLastValueAction
+from django_leasequeue.management.arguments import SingleValueAction
 from django_leasequeue.management.commands.runjobs import build_worker_options
 
 COMMANDS = find_commands(f"{apps.get_app_config('leasequeue').path}/management")
@@ -37,7 +37,7 @@ def test_no_option_silently_keeps_only_its_last_value(command):
     last_value_wins = {
         action.dest
         for action in options_with_values(get_parser(command))
-        if not isinstance(action, KeepLastValueAction | argparse._AppendAction)
+        if not isinstance(action, SingleValueAction | argparse._AppendAction)
     }
     assert last_value_wins == {
         "verbosity",
@@ -50,6 +50,11 @@ def test_no_option_silently_keeps_only_its_last_value(command):
     ("command", "message"),
     [
         ("jobs delete --stat failed", "could match --status, --state"),
+        ("jobs cancel --task a --task b", "--task: takes one value"),
+        ("jobs delete --limit 9 --limit 5", "--limit: takes one value"),
+        ("jobs schedules --args [1] --args [2]", "--args: takes one value"),
+        ("prunejobs --queue a --queue b", "--queue: takes one value"),
+        ("runjobs --job 1 --job 2", "--job: takes one value"),
         ("checkjobs --queue a,b", "one queue, not 'a,b'"),
         ("jobs list --queue *", r"one queue, not '\*'"),
         ("jobs cancel --queue=", "--queue: must not be empty"),
@@ -68,23 +73,18 @@ def test_usage_errors(command, message):
 
 
 @pytest.mark.parametrize(
-    ("command", "name", "values", "expected", "warning"),
+    ("command", "name", "values", "expected"),
     [
-        ("runjobs", "job", "2 2", 2, ""),
-        ("runjobs", "threads", "4 8", 8, "Using 8, not 4."),
-        ("runjobs", "queues", "a b", "a,b", "Using both, as in --queues a,b."),
-        ("prunejobs", "queue", "a b", "b", "Using b, not a."),
-        ("jobs delete", "limit", "9 5", 5, "Using 5, not 9."),
-        ("jobs schedules", "args", "[1] [2]", [2], "Using the last value."),
+        ("runjobs", "job", "2 2", 2),
+        ("runjobs", "threads", "4 8", 8),
+        ("runjobs", "queues", "a b", "a,b"),
     ],
 )
-def test_repeated_option(command, name, values, expected, warning, capsys):
+def test_repeated_option(command, name, values, expected, capsys):
     """A script such as `runjobs --threads=4 "$@"` lets its caller override an option."""
     command, *argv = [*command.split(), *(f"--{name}={v}" for v in values.split())]
     assert expected in vars(get_parser(command).parse_args(argv)).values()
-    assert capsys.readouterr().err == (
-        warning and f"--{name} is given twice. {warning}\n"
-    )
+    assert not capsys.readouterr().err
 
 
 @settings(derandomize=True, database=None, max_examples=40)

@@ -90,44 +90,61 @@ def test_only_given_fields_change(expected, was):
     assert row(other) == of_other
 
 
-def test_args_and_kwargs_are_replaced_together():
-    """As in a dispatch, both are replaced, so no old argument remains by mistake."""
-    job = JobFactory(args=[1], kwargs={"b": 2})
-    queryset_for(job).change(kwargs={"a": 1, "b": 3})
-    after = row(job)
-    assert (after["args"], after["kwargs"]) == ([], {"a": 1, "b": 3})
-    assert [item.kwargs for item in claim()] == ['{"a":1,"b":3}']
-
-
-def export(shop=None, full=False):
+def export(shop=None, full=False, *formats, **options):
     pass
 
 
 @pytest.mark.parametrize(
-    "partial, complete",
+    ("old", "given", "new"),
     [
-        ({"args": [2]}, {"args": [2, True]}),
-        ({"args": [2]}, {"args": [2], "kwargs": {}}),
-        ({"kwargs": {"full": False}}, {"kwargs": {"shop": 2}}),
-        ({"kwargs": {"full": False}}, {"args": [], "kwargs": {"full": False}}),
+        (([1], {"full": True}), {"args": [2]}, ([2], {"full": True})),
+        (([1], {"full": True}), {"args": [2, False]}, ([2, False], {})),
+        (([1], {"full": True}), {"kwargs": {"shop": 2}}, ([2], {"full": True})),
+        (([1], {"full": True}), {"kwargs": {"a": 3}}, ([1], {"full": True, "a": 3})),
+        (([1], {"full": True}), {"args": [2], "kwargs": {}}, ([2], {})),
+        (([1, True], {}), {"args": [2]}, ([2, True], {})),
+        (([], {"shop": 1, "full": True}), {"args": [2]}, ([2], {"full": True})),
+        (([1, True, "a", "b"], {}), {"args": [1, True, "c"]}, ([1, True, "c"], {})),
+        (([1, True, "a"], {}), {"kwargs": {"shop": 2}}, ([2, True, "a"], {})),
     ],
 )
-def test_dropping_the_omitted_kind_of_arguments_warns(partial, complete):
+def test_arguments_that_are_not_given_are_kept(old, given, new):
     with temporary_task(export) as task:
-        job, _ = task.dispatch(1, full=True)
-        before = row(job)
-        with pytest.raises(RuntimeWarning, match=f"Job {job.pk} loses"):
-            queryset_for(job).change(**partial)
-        assert row(job) == before
-        assert queryset_for(job).change(**complete).changed == {job.pk}
+        job, _ = task.dispatch(*old[0], **old[1])
+        assert queryset_for(job).change(**given).changed == {job.pk}
+        assert queryset_for(job).change(**given).unchanged == {job.pk}
+    assert (row(job)["args"], row(job)["kwargs"]) == new
 
 
-def test_command_reports_dropped_arguments(capsys):
+def test_each_job_keeps_its_own_arguments():
+    with temporary_task(export, dedup="export:{shop}:{full}") as task:
+        Job.objects.dispatch_many(task.spec(shop) for shop in range(200))
+        with transaction.atomic():
+            assert len(Job.objects.all().change(kwargs={"full": True}).changed) == 200
+    assert [*Job.objects.order_by("pk").values_list("args", "kwargs", "dedup_id")] == [
+        ([shop], {"full": True}, f"export:{shop}:True") for shop in range(200)
+    ]
+
+
+@pytest.mark.parametrize("given", [{"args": []}, {"kwargs": {}}])
+def test_empty_arguments_alone_are_refused(given):
+    with pytest.raises(ValueError, match="pass both args and kwargs"):
+        queryset_for(JobFactory()).change(**given)
+
+
+def test_argument_that_the_task_no_longer_takes_is_not_dropped_silently():
+    fits, stale = JobFactory(), JobFactory(kwargs={"dry_run": True})
+    with pytest.raises(TypeError, match="dry_run"):
+        queryset_for(fits, stale).change(args=[3])
+    assert row(fits)["args"] == fits.args
+    assert queryset_for(stale).change(args=[3, 4], kwargs={}).changed == {stale.pk}
+
+
+def test_command_keeps_the_other_arguments():
     with temporary_task(export) as task:
         job, _ = task.dispatch(1, full=True)
         call_command("jobs", "change", str(job.pk), "--args=[2]", "--yes")
-    assert "Pass both" in capsys.readouterr().err
-    assert (row(job)["args"], row(job)["kwargs"]) == ([2], {})
+    assert (row(job)["args"], row(job)["kwargs"]) == ([2], {"full": True})
 
 
 def test_true_and_one_are_different_arguments():
@@ -204,10 +221,10 @@ def test_achange_works_and_manager_has_no_change():
         ({"delay": 1e300}, ValueError, "at most"),
         ({"delay": 1, "run_at": dt.datetime.now(dt.UTC)}, ValueError, "not both"),
         ({"run_at": "tomorrow"}, TypeError, "must be a datetime"),
-        ({"args": [1]}, TypeError, "Arguments don't fit tests.tasks.add"),
+        ({"args": [1], "kwargs": {}}, TypeError, "Arguments don't fit tests.tasks.add"),
         ({"args": "12"}, TypeError, "must be a list"),
         ({"args": [1, {2}]}, TypeError, "set"),
-        ({"priority": 3, "kwargs": {"a": 1}}, TypeError, "don't fit"),
+        ({"priority": 3, "kwargs": {"x": 1}}, TypeError, "don't fit"),
     ],
 )
 def test_invalid_values_are_rejected(expected, error, expected_text):

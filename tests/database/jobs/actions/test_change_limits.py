@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate, every
@@ -245,7 +245,9 @@ def test_error_of_a_function_names_the_job_and_undoes_its_batch(error):
         function.side_effect = fail_for_second
         with pytest.raises(error, match=f"(?s)No plan.*job {broken.pk}"):
             Job.objects.all().change(limits="reset")
-        with pytest.raises(error, match=f"(?s)No plan.*job {broken.pk}"):
+        with pytest.raises(
+            (error, CommandError), match=f"(?s)No plan.*job {broken.pk}"
+        ):
             call_command("jobs", "change", "--queue=default", "--limits=reset", "--yes")
         assert len(get_hints()) == 1
     assert {job.concurrency_limit for job in Job.objects.all()} == {1}

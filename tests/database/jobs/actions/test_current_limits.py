@@ -9,7 +9,6 @@ from django.db import transaction
 from django_leasequeue import Concurrency, Rate
 from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.concurrency import Limit, get_job_limits
-from django_leasequeue.management.actions import job_actions
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
@@ -42,8 +41,7 @@ def get_hints():
 
 
 @pytest.mark.parametrize("limit", [rate, slots])
-def test_w126_command_in_the_hint_limits_the_whole_backlog(limit, monkeypatch):
-    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_ACTION", 3)
+def test_w126_command_in_the_hint_limits_the_whole_backlog(limit):
     dispatch_backlog()
     with temporary_task(mail, **limit(2)) as task:
         task.dispatch("b")

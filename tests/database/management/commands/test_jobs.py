@@ -551,7 +551,7 @@ def test_change_of_time_and_arguments(jobs):
     assert (output.code, output.err) == (0, "")
     after = row(job)
     assert format_local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
-    assert (after["args"], after["kwargs"]) == ([], {"a": 1, "b": "é"})
+    assert (after["args"], after["kwargs"]) == ([1, "é"], {})
     assert jobs("change", job.pk, "--delay=0", "--yes").code == 0
     assert Job.objects.due().get() == job
 
@@ -561,7 +561,7 @@ def test_change_of_time_and_arguments(jobs):
     [
         ([], "Specify at least one value to change: priority, queue"),
         (["--priority=101"], "between -100 and 100"),
-        (["--args=[1]"], "Arguments don't fit tests.tasks.add"),
+        (["--args=[1,2,3]"], "Arguments don't fit tests.tasks.add"),
         (["--args={}"], "args must be a list"),
         (["--delay=5", "--run-at=2049-07-01"], "not both"),
     ],
@@ -683,19 +683,7 @@ def test_limit_caps_changed_jobs(jobs, monkeypatch):
     JobFactory.create_batch(7)
     output = jobs("cancel", "--queue=default", "--limit=5", "--yes")
     assert (output.code, output.lines) == (0, ["Cancelled: 5 jobs."])
-    assert "only the newest 5" in output.err
     assert Job.objects.pending().count() == 2
-
-
-@pytest.mark.parametrize(
-    "command, method",
-    [(["change", "--priority=5"], "change"), (["run-now"], "run_now")],
-)
-def test_limit_warns_that_a_repeat_may_select_the_same_jobs(jobs, command, method):
-    JobFactory.create_batch(3, scheduled=True)
-    output = jobs(*command, "--queue=default", "--limit=2", "--yes")
-    assert "selects the same jobs" in output.err
-    assert f"call {method}() on a queryset" in output.err
 
 
 def test_nothing_matches(jobs):
@@ -1001,12 +989,3 @@ def test_state_ready_points_to_the_jobs_of_paused_queues(jobs, command):
     assert "--state paused" in jobs(*command, "--state=ready", "--json").err
     assert "paused" not in jobs(*command, "--state=ready", "--queue=default").err
     assert Job.objects.pending().exists()
-
-
-def test_limit_may_exceed_its_default(jobs, monkeypatch):
-    monkeypatch.setattr(
-        "django_leasequeue.management.actions.job_actions.MAX_JOBS_PER_ACTION", 1
-    )
-    JobFactory.create_batch(3, failed=True)
-    jobs("delete", "--status=failed", "--limit=2", "--yes")
-    assert Job.objects.count() == 1

@@ -1,17 +1,18 @@
-"""Check the arguments that are given to `manage.py jobs` against the task's annotations.
+"""Check the arguments that are typed into a command or the admin against the task's annotations.
 
 Nothing is converted, since "false" or 12.50 could have been meant in several ways.
 """
 
 import inspect
-from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
 from django_leasequeue import typed_json
+from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.job_spec import as_dict, as_list
 from django_leasequeue.tasks.manual import ManualTask, list_values
 from django_leasequeue.tasks.values.annotations import mark_without_annotations
 
@@ -32,29 +33,25 @@ _NOTATIONS: dict[type, str] = {
 }
 
 
-def iter_type_errors(
-    task: ManualTask, args: list[Any], kwargs: dict[str, Any]
-) -> Iterator[str]:
-    """Yield a message for each argument that doesn't fit its annotation.
+def check_argument_types(task_name: str, args: Any, kwargs: Any) -> None:
+    """Raise TypeError with a line for each argument that doesn't fit its annotation.
 
-    No message quotes the argument, since the task may redact it.
+    The arguments may be incomplete or None. No line quotes an argument, since the task
+    may redact it.
     """
+    args, kwargs = [] if args is None else as_list(args), as_dict("kwargs", kwargs)
     try:
+        task = ManualTask(registry.resolve(task_name))
         arguments = task.signature.bind_partial(*args, **kwargs).arguments
-    except TypeError:
-        return  # The dispatch reports this, with the signature.
-    for name, value in arguments.items():
-        if expected := _describe_expected(task, task.signature.parameters[name], value):
-            yield f"Argument {name!r} must be {expected}."
-
-
-def iter_type_warnings(
-    task_name: str, args: list[Any] | None, kwargs: dict[str, Any] | None
-) -> Iterator[str]:
-    """Yield the messages of iter_type_errors() as warnings, or none for an unknown task."""
-    if task := registry.find(task_name):
-        for error in iter_type_errors(ManualTask(task), args or [], kwargs or {}):
-            yield f"Warning: {error} {task_name} will receive the value unconverted."
+    except (TypeError, UnknownTask):
+        return  # The caller reports these when it stores the arguments.
+    parameters = task.signature.parameters
+    if errors := [
+        f"Argument {name!r} must be {expected}."
+        for name, value in arguments.items()
+        if (expected := _describe_expected(task, parameters[name], value))
+    ]:
+        raise TypeError("\n".join(errors))
 
 
 def _describe_expected(
