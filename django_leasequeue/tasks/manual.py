@@ -120,7 +120,7 @@ class ManualTask:
                     queue = options.get("queue", self.options.queue)
                     removed = jobs.model(pk=pk, task=self.name, queue=queue)
                     return jobs.filter(pk=pk).first() or removed, DispatchOutcome.ADDED
-                message = self._describe_error(error, args, kwargs)
+                message = self.describe_error(error, args, kwargs)
             # Raise outside the except block, since the original error may quote a secret.
             raise DispatchRefused(message)
 
@@ -141,9 +141,10 @@ class ManualTask:
         self.check_values(args, kwargs)
         return sender.send(args, kwargs, {**options}, jobs.db)
 
-    def _describe_error(
+    def describe_error(
         self, error: BaseException, args: list[Any], kwargs: dict[str, Any]
     ) -> str:
+        """Return the message of an error from a dispatch, without the redacted arguments."""
         message = safe_str(error)
         if not isinstance(error, TypeError | ValueError | LeaseQueueError):
             message = f"{type(error).__name__}: {message}"

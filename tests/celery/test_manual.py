@@ -112,3 +112,20 @@ def test_refusals(celery_task, configure):
     with pytest.raises(CommandError, match="task_always_eager"):
         dispatch("any")
     assert Job.objects.count() == 1
+
+
+def test_change_keeps_other_arguments_unless_they_are_encoded(celery_task):
+    @celery_task(name="repeat", bind=True)
+    def repeat(self, text, times):
+        return len(text) * times
+
+    plain = repeat.delay("ab", 2)
+    Job.objects.all().change(kwargs={"times": 3})
+    run_all()
+    assert plain.get() == 6
+    encoded = repeat.delay(b"ab", 2)
+    with pytest.raises(ValueError, match="Pass both"):
+        Job.objects.pending().change(kwargs={"times": 3})
+    Job.objects.pending().change(args=["a", 3], kwargs={})
+    run_all()
+    assert encoded.get() == 3

@@ -140,6 +140,20 @@ def test_argument_that_the_task_no_longer_takes_is_not_dropped_silently():
     assert queryset_for(stale).change(args=[3, 4], kwargs={}).changed == {stale.pk}
 
 
+def test_error_does_not_quote_a_kept_secret():
+    ids_by_account = {(1, "s3cret"): "a"}
+    with temporary_task(
+        lambda shop, token: None,
+        name="sync",
+        redact="token",
+        dedup=lambda shop, token: ids_by_account[shop, token],
+    ) as task:
+        job, _ = task.dispatch(1, "s3cret")
+        with pytest.raises(ValueError, match="KeyError") as raised:
+            queryset_for(job).change(args=[2])
+    assert "s3cret" not in str(raised.value) and raised.value.__context__ is None
+
+
 def test_command_keeps_the_other_arguments():
     with temporary_task(export) as task:
         job, _ = task.dispatch(1, full=True)
