@@ -176,11 +176,6 @@ def get_queue_limit_key(queue: str) -> str:
     return f"queue:{queue}"
 
 
-def build_queue_concurrency_limit(queue: str, limit: int) -> Concurrency:
-    """Return the Concurrency for a queue's CONCURRENCY entry in the QUEUES setting."""
-    return Concurrency(get_queue_limit_key(queue), limit)
-
-
 # --- Limits as they are stored in a job's row
 
 

@@ -88,6 +88,12 @@ class Conf:
         rates = get_queue_setting("RATE", queue) or ()
         return [Limit(get_queue_limit_key(queue), limit, per) for limit, per in rates]
 
+    def limits(self, queue: str) -> list[Limit]:
+        """Return the concurrency and rate limits that apply to every job in the queue."""
+        limit = self.concurrency(queue)
+        keys = [] if limit is None else [Limit(get_queue_limit_key(queue), limit)]
+        return [*keys, *self.rates(queue)]
+
     def retention(self, queue: str) -> RetentionRules:
         """Return how long finished jobs are kept, by status."""
         global_rules = SETTINGS["RETENTION"].default | get_global_setting("RETENTION")

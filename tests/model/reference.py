@@ -412,7 +412,7 @@ class Model:
         limits = [Limit(*limit) for limit in (*concurrency, *rate)]
         job = Job(
             name, task, arg, queue, priority, run_at, max_attempts, group, meta or {},
-            timeout, expires_at, _with_queue_limits(limits, queue, not concurrency),
+            timeout, expires_at, _with_queue_limits(limits, queue),
             after=list(dict.fromkeys(after)), awaits_jobs=bool(after),
             even_if_failed=even_if_failed, created_at=self.now,
             after_group=after_group, awaited_group=after_group,
@@ -835,10 +835,9 @@ class Model:
                 job_limits = [
                     limit for limit in new.limits if limit.key != f"queue:{job.queue}"
                 ]
-                has_no_key = all(limit.per for limit in job_limits)
                 new.queue, new.limits = (
                     queue,
-                    _with_queue_limits(job_limits, queue, has_no_key),
+                    _with_queue_limits(job_limits, queue),
                 )
             _replace_limits(new, concurrency, rate)
             if (new.lane, new.share, new.run_at) != (job.lane, job.share, job.run_at):
@@ -1996,16 +1995,14 @@ def _waits_for(job, other):
     return _follows(job, other) or job.awaited_group == (other.group or "")
 
 
-def _with_queue_limits(limits, queue, has_no_key):
-    """Return `limits` plus the queue's limits.
-
-    The queue's rate limit always applies. Its concurrency limit applies only to a job
-    that has no concurrency key of its own.
-    """
-    key = f"queue:{queue}"
-    if has_no_key and queue in QUEUE_CONCURRENCY:
-        limits = [Limit(key, QUEUE_CONCURRENCY[queue]), *limits]
-    return [*limits, Limit(key, *QUEUE_RATE[queue])] if queue in QUEUE_RATE else limits
+def _with_queue_limits(limits, queue):
+    """Return `limits` plus the queue's limits, with the concurrency limits first."""
+    key, limits = f"queue:{queue}", [*limits]
+    if queue in QUEUE_CONCURRENCY:
+        limits.append(Limit(key, QUEUE_CONCURRENCY[queue]))
+    if queue in QUEUE_RATE:
+        limits.append(Limit(key, *QUEUE_RATE[queue]))
+    return sorted(limits, key=lambda limit: bool(limit.per))
 
 
 def _update_limits(job, keeps_others):
@@ -2014,15 +2011,16 @@ def _update_limits(job, keeps_others):
     if job.task == "derived":
         declared = [Limit(fill_placeholder(DERIVED_CONCURRENCY_KEY, job.arg), 1)]
     if not keeps_others:
-        job.limits = _with_queue_limits(declared, job.queue, not declared)
+        job.limits = _with_queue_limits(declared, job.queue)
     elif not set(declared) <= set(job.limits):
-        job.limits[1:1] = declared
+        has_own_key = job.concurrency_key not in (None, f"queue:{job.queue}")
+        job.limits[has_own_key:has_own_key] = declared
 
 
 def _replace_limits(job, concurrency, rate):
     """Give a job these limits as a dispatch would. None keeps the limits of that kind."""
     given = [Limit(*limit) for limit in (*(concurrency or ()), *(rate or ()))]
-    dispatched = _with_queue_limits(given, job.queue, not concurrency)
+    dispatched = _with_queue_limits(given, job.queue)
     keys = job.limits if concurrency is None else dispatched
     rates = job.limits if rate is None else dispatched
     job.limits = [

@@ -78,7 +78,7 @@ def test_table_of_start_times(page):
         assert ", ".join(starts) == shown
 
 
-def test_queue_concurrency_exempts_jobs_with_a_key(page):
+def test_queue_concurrency_also_counts_jobs_with_a_key(page):
     page.run("A whole queue")
     assert conf.get_errors() == []
     tasks = page.shop.tasks
@@ -88,7 +88,7 @@ def test_queue_concurrency_exempts_jobs_with_a_key(page):
     refund = tasks.refund_charge.using(queue="mail").dispatch("ch_1")
     assert key_and_limit(refund) == ("payments", 3)
     assert tasks.create_label.dispatch(1, 42).job.concurrency_key is None
-    assert len(claim()) == 4
+    assert [job.queue for job in claim()].count("mail") == 2
 
 
 def set_mail_rate(settings, limit):

@@ -13,7 +13,7 @@ from django.core.management import get_commands
 from django.db.utils import ConnectionHandler
 from django.utils import timezone, translation
 
-from django_leasequeue import Concurrency, cron, every
+from django_leasequeue import cron, every
 from django_leasequeue.checks import (
     check_immediate_setting,
     check_overridden_commands,
@@ -30,6 +30,7 @@ from django_leasequeue.checks.other_apps import (
     check_tenant_apps,
 )
 from django_leasequeue.checks.routers import check_atomic_task_databases
+from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.tasks import registry
 from tests.support.processes import ROOT
@@ -337,19 +338,17 @@ def test_e202_not_reported_for_invalid_settings(databases, settings):
 
 def test_import_error_does_not_hide_other_tasks(settings):
     """The import error itself is reported by a separate check."""
-    settings.LEASEQUEUE = {
-        "TASK_MODULES": ["not_there"],
-        "QUEUES": {"mail": {"CONCURRENCY": 2}},
-    }
-    with registered_task(print, queue="mail", concurrency="k"):
-        assert check_ids(tasks.check_task_concurrency_keys()) == ["W206"]
+    settings.LEASEQUEUE = {"TASK_MODULES": ["not_there"]}
+    check = tasks.make_per_task_check(lambda task: [task.name])
+    with registered_task(print):
+        assert TASK_NAME in check()
 
 
 def test_import_error_does_not_skip_later_modules(settings, monkeypatch):
     settings.LEASEQUEUE = {"TASK_MODULES": ["not_there", "tests.tasks"]}
     importing = mock.Mock(side_effect=ImportError)
     monkeypatch.setattr(registry, "import_tasks", importing)
-    tasks.check_task_concurrency_keys()
+    tasks.check_schedules()
     imported_modules = [call.args[0] for call in importing.call_args_list]
     assert imported_modules[-2:] == ["not_there", "tests.tasks"]
 
@@ -358,27 +357,12 @@ def test_invalid_queue_setting_does_not_hide_other_queues_tasks(settings):
     settings.LEASEQUEUE = {
         "QUEUES": {"bad": {"CONCURRENCY": "two"}, "mail": {"CONCURRENCY": 2}}
     }
+    check = tasks.make_per_task_check(lambda task: [conf.concurrency(task.queue)])
     with (
-        registered_task(print, name="a", queue="bad", concurrency="k"),
-        registered_task(print, name="b", queue="mail", concurrency="k"),
+        registered_task(print, name="a", queue="bad"),
+        registered_task(print, name="b", queue="mail"),
     ):
-        [message] = tasks.check_task_concurrency_keys()
-    assert "'b'" in message.msg
-
-
-def test_w206_task_concurrency_key_in_a_limited_queue(settings):
-    settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": 2}}}
-    with registered_task(print, queue="mail", concurrency="k"):
-        [message] = tasks.check_task_concurrency_keys()
-    assert check_ids([message]) == ["W206"]
-    assert f"'{TASK_NAME}'" in message.msg and "'mail'" in message.msg
-    for options in (
-        {"queue": "mail"},
-        {"queue": "other", "concurrency": "k"},
-        {"queue": "mail", "concurrency": Concurrency("queue:mail", limit=2)},
-    ):
-        with registered_task(print, **options):
-            assert tasks.check_task_concurrency_keys() == []
+        assert 2 in check()
 
 
 def get_messages(check, **options):
