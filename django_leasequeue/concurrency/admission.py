@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -114,7 +115,8 @@ class LimitEnforcer:
     """Decides which jobs may start under their concurrency and rate limits.
 
     An instance is used for one transaction that claims jobs. `rows` is the unfiltered
-    job queryset.
+    job queryset. `find_runs(key)` returns the runs that count towards a key although
+    they may have started without it.
 
     If `manage_waiting` is true, jobs that are over a limit are marked as blocked, and
     blocked jobs that should run first are unblocked. If it is false, only the jobs that
@@ -130,6 +132,7 @@ class LimitEnforcer:
         self,
         rows: QuerySet[Job],
         rival_finder: RivalFinder,
+        find_runs: Callable[[str], list[SlotHolder]],
         manage_waiting: bool = True,
         contended: set[int] | None = None,
     ) -> None:
@@ -140,7 +143,7 @@ class LimitEnforcer:
         self._contended_limit_count_at_start = len(self._contended_limit_ids)
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
         self._statements = db.LimitStatements(rows, ignore_pauses=not manage_waiting)
-        self._rival_finder = rival_finder
+        self._rival_finder, self._find_runs = rival_finder, find_runs
         # Recovered jobs that held a slot. The claim may have polled or read their lane
         # while they were still running.
         self._recovered_job_ids: set[int] = set()
@@ -457,6 +460,11 @@ class LimitEnforcer:
             row.key: parse_slot_holders(decode_json_column(row.holders))
             for row in locked
         }
+        unlisted = {
+            key: {*self._find_runs(key)}.difference(holders[key]) for key in holders
+        }
+        for key, runs in unlisted.items():
+            holders[key] += sorted(runs)
         ids = {pk for key_holders in holders.values() for pk, _ in key_holders}
         ids.update(filter(None, (row.first_waiting_job_id for row in locked)))
         jobs = self._statements.read_slot_jobs(ids)
@@ -478,6 +486,7 @@ class LimitEnforcer:
                 max((sort_keys[pk] for pk, _ in running), default=None),
                 # MariaDB returns it as a Decimal.
                 None if row.override is None else int(row.override),
+                needs_saving=bool(unlisted[row.key]),
             )
 
     def _wake_earlier_waiting_jobs(self, job: db.ClaimedJobRow, key: Limit) -> bool:

@@ -26,6 +26,7 @@ from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
 from django_leasequeue.db import AWAITS_SLOT_INDEX_NAME
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.fields import decode_json_column
@@ -258,16 +259,13 @@ def wake_jobs_for_free_slots(
     periodic check skips the key for a while.
     """
     key_rows = db.LimitStatements(rows).read_awaited_keys(keys, (), with_limit=True)
-    stored = {
-        row.key: decode_json_column(row.holders)
-        for row in key_rows
-        if row.limit is not None
-    }
+    # Under an override, the periodic check also serves the key's waiting line.
+    key_rows = [row for row in key_rows if row.limit or (record_time and row.override)]
+    stored = {row.key: decode_json_column(row.holders) for row in key_rows}
     live = get_running_slot_holders(rows, stored.values())
     counts = {}
     for row in key_rows:
-        if (max_running := row.limit) is None:
-            continue
+        max_running = row.limit or 0
         if row.override is not None:
             max_running = row.override
         elif row.first_queue != row.last_queue:
@@ -485,7 +483,8 @@ def recover_missed_wakeups(rows: QuerySet[Job], after: str = "") -> tuple[str, b
         _restore_slot_rows(rows, removed)
     due_keys = removed.union(key for key in batch if is_due_by_key[key])
     if is_complete:
-        due_keys &= awaited_keys
+        # A run from before its task's override lacks the key, so its end wakes no job.
+        due_keys &= awaited_keys | {k for k in batch if k.startswith(TASK_KEY_PREFIX)}
     if due_keys:
         wake_jobs_for_free_slots(rows, due_keys, record_time=True)
     return last, bool(batch or after or removed)

@@ -67,18 +67,20 @@ class TaskKeyAttacher:
 
     def __init__(self, rows: QuerySet[Job], may_be_needed: bool) -> None:
         self._rows, self._may_be_needed = rows, may_be_needed
-        self._active_keys_by_task: dict[str, list[str]] = {}
+        # The name of each overridden task that the claim has met, by the task's key.
+        self._throttled_tasks: dict[str, str] = {}
         # The own keys for which a job had waited before it got a task's key.
         self._awaited_keys: set[str] = set()
 
     def update(self, jobs: list[db.ClaimedJobRow]) -> list[db.ClaimedJobRow]:
         """Give each job exactly the task keys that apply now, and return the new rows."""
-        if self._may_be_needed:
-            self._load_keys({job.task for job in jobs})
+        # Read after every lock, since these jobs may have been stored along with a pause.
+        tasks = {job.task for job in jobs}
+        keys_by_task = self._read_active_keys(tasks) if self._may_be_needed else {}
         changes: dict[int, dict[str, Any]] = {}
         updated = []
         for job in jobs:
-            keys = self._active_keys_by_task.get(job.task, [])
+            keys = keys_by_task.get(job.task, [])
             if keys or _may_have_attached_key(job):
                 old = job._replace(limits=job.limits and decode_json_column(job.limits))
                 columns = _get_limit_columns(old, keys)
@@ -101,23 +103,32 @@ class TaskKeyAttacher:
         counts = dict.fromkeys(self._awaited_keys, line_entries.MAX_WOKEN_JOBS)
         slots.wake_waiting_jobs(self._rows, counts)
 
-    def _load_keys(self, tasks: set[str]) -> None:
-        keys = {
-            task: _get_imported_task_keys(task)
-            for task in tasks - self._active_keys_by_task.keys()
-        }
+    def find_runs(self, key: str) -> list[slots.SlotHolder]:
+        """Return the runs of the task that this key throttles, if there is such a task."""
+        task = self._throttled_tasks.get(key)
+        return find_task_runs(self._rows, task) if task else []
+
+    def _read_active_keys(self, tasks: set[str]) -> dict[str, list[str]]:
+        keys = {task: [*map(get_task_key, _get_imported_names(task))] for task in tasks}
         found = read_active_rows(self._rows, set[str]().union(*keys.values()))
         active = {row.key for row in found if row.per is None}
-        for task, task_keys in keys.items():
-            self._active_keys_by_task[task] = [k for k in task_keys if k in active]
+        self._throttled_tasks |= {row.key: row.task for row in found if row.limit}
+        return {task: [key for key in keys[task] if key in active] for task in tasks}
 
 
-def _get_imported_task_keys(name: str) -> list[str]:
-    """Like get_task_keys(), but import nothing, since the caller holds locks."""
+def find_task_runs(rows: QuerySet[Job], task: str) -> list[slots.SlotHolder]:
+    """Return a task's runs, including those that started before it had a key."""
+    running = rows.filter(status=Status.RUNNING, task__in=_get_imported_names(task))
+    running = db.force_index(running, "leasequeue_lease").order_by()
+    return list(running.values_list("pk", "claims"))
+
+
+def _get_imported_names(name: str) -> list[str]:
+    """Like get_task_names(), but import nothing, since the caller may hold locks."""
     try:
-        return get_task_keys(registry.get(name).name)
+        return get_task_names(registry.get(name).name)
     except UnknownTask:
-        return [get_task_key(name)]
+        return [name]
 
 
 def _may_have_attached_key(job: db.ClaimedJobRow) -> bool:

@@ -189,9 +189,6 @@ class Job:
     next_run_at: int | None = None
     superseded_by: int | None = None
     cancelled_for_newer: bool = False  # Whether the job was superseded while pending.
-    # Whether the run counts against an override of the task, since it started under that.
-    is_throttled: bool = field(default=False, compare=False)
-    may_be_throttled: bool = field(default=False, compare=False)
 
     # Crash tracking. After ISOLATE_AFTER recoveries a job is a suspect, which means that it
     # runs in a process of its own. `lost_alone` counts the crashes in such a process.
@@ -972,9 +969,6 @@ class Model:
     def override(self, key, limit, per=None):
         """Replace one limit of the key in all jobs, or limit a task's running jobs."""
         name = key, _choose_period(key, per)
-        if name not in self.overrides:
-            for job in self.jobs.values():
-                job.is_throttled &= job.task_key != key
         is_changed = self.overrides.get(name) != limit
         self.overrides[name] = limit
         self.changed_keys.add(key)
@@ -1141,7 +1135,6 @@ class Model:
                     self._may_skip(job, chosen, limit)
                     or self._may_yield(job, queues)
                     or self._may_leave_room(job)
-                    or self._may_count_earlier_runs(job)
                 )
             ):
                 runs.add(self._start_run(job, token))
@@ -1190,18 +1183,6 @@ class Model:
             if other.queue != job.queue and not self._is_paused_by_key(other)
             for limit in other.limits
         )
-
-    def _may_count_earlier_runs(self, job):
-        """Return whether a task's override is used up if all its running jobs count.
-
-        A run from before the override may count if the task was paused or overridden earlier.
-        """
-        running = [
-            other
-            for other in self._slot_holders()
-            if other.task == job.task and other.may_be_throttled
-        ]
-        return len(running) >= self.overrides.get((job.task_key, None), inf)
 
     def _may_have_multiple_limits(self, job):
         """Return whether the job has a rate or several limits, if its task counts as one."""
@@ -1384,7 +1365,7 @@ class Model:
                 )
             holders = self._slot_holders()
             if key == job.task_key:
-                return sum(j.is_throttled for j in holders if j.task == job.task)
+                return sum(j.task == job.task for j in holders)
             return sum((o.key, o.per) == (key, None) for j in holders for o in j.limits)
 
         return [
@@ -1406,8 +1387,6 @@ class Model:
         self.run_expiries[job.name, job.claims] = job.expires_at or inf
         if not job.attempts:  # The job has started over.
             self.retry_runs.discard((job.name, job.claims))
-        job.is_throttled = (job.task_key, None) in self.overrides
-        job.may_be_throttled = job.task_key in self.changed_keys
         self.rate_usage += [
             Usage((job.name, job.claims), limit.key, limit.per, self.now, limit.cost)
             for limit in job.limits

@@ -39,6 +39,7 @@ A due job is skipped if:
   (concurrency/waiting_lines.py).
 - It has a rate limit or several concurrency keys and the worker has no free thread for
   it, or it comes after such a job (_start_with_limits).
+- Any task was paused or throttled after step 2 had found none.
 - It has a concurrency key, and arrived after step 2 had found no due job with a key.
 - The database's response to the previous claim was lost, so only that claim's jobs are
   returned (find_jobs_claimed_with_token).
@@ -146,6 +147,7 @@ class ClaimRequest:
             lease_seconds=conf.lease(lane.queue),
             lane=lane,
             memory=self.memory,
+            has_task_keys=self.has_task_keys,
         )
 
 
@@ -371,7 +373,9 @@ def _start_with_limits(
     rival_finder = RivalFinder(rows, request.selection.get_queue_position, suspects)
     task_keys = TaskKeyAttacher(rows, request.has_task_keys)
     while True:
-        admission = LimitEnforcer(rows, rival_finder, marking, busy)
+        admission = LimitEnforcer(
+            rows, rival_finder, task_keys.find_runs, marking, busy
+        )
         started: list[db.ClaimedJobRow] = []
         needs_free_threads = False
         try:
@@ -406,6 +410,8 @@ def _start_with_limits(
         except line_rows.MissingWaitingLinesError as error:
             if ids := line_rows.create_waiting_lines(rows, error.limits):
                 busy = {*(busy or ()), *ids}
+        except db.MissedPauseError:
+            return _StartedJobs([], has_stopped_early=True)
         else:
             admission.wake_jobs_if_slots_freed()
             task_keys.wake_jobs_behind()

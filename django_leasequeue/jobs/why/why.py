@@ -39,9 +39,9 @@ from django_leasequeue.jobs.why.causes import (
     summarize_error,
 )
 from django_leasequeue.jobs.why.obstacles import Obstacle, get_obstacles
-from django_leasequeue.jobs.why.paused_keys import has_paused_key
+from django_leasequeue.jobs.why.paused_keys import get_throttles, has_paused_key
 from django_leasequeue.jobs.why.sentences import Sentence
-from django_leasequeue.live_limits.task_keys import get_task_keys
+from django_leasequeue.live_limits.task_keys import find_task_runs, get_task_keys
 from django_leasequeue.queues.queue_pauses import describe_global_pause
 from django_leasequeue.queues.thread_usage import describe_halt
 from django_leasequeue.shares.due_times import get_due_time
@@ -398,8 +398,14 @@ def _build_limit_cause(
 
 
 def _get_slot_holders(diagnostics: JobDiagnostics, key: str) -> list[int]:
+    rows, task = diagnostics.rows, diagnostics.job.task
+    if key in [limit.key for limit in get_throttles(task, diagnostics.in_force)]:
+        # No claim may have listed the runs from before the override yet.
+        runs = [*map(list, find_task_runs(rows, task))]
+        ids = sorted(pk for pk, _ in slots.get_running_slot_holders(rows, [runs]))
+    else:
+        ids = slots.get_job_ids_holding_slots(rows, key)
     # The job itself holds a slot if it has started since its row was read.
-    ids = slots.get_job_ids_holding_slots(diagnostics.rows, key)
     return [pk for pk in ids if pk != diagnostics.job.pk]
 
 

@@ -9,16 +9,17 @@ from django.db import connection, transaction
 from django_leasequeue.concurrency import waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.leases import claim as claim_module
 from django_leasequeue.live_limits.changes import prune_ended_changes
 from django_leasequeue.live_limits.wakeups import wake_jobs_of_changed_keys
-from django_leasequeue.models import Job, LimitKey, WaitingLine
+from django_leasequeue.models import Job, LimitKey, Queue, WaitingLine
 from django_leasequeue.states import Status
 from django_leasequeue.worker import run_job
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.interleavings import Actor, explore
 from tests.support.job_rows import ids, locked, row
 from tests.support.live_limits import KINDS, claim_once, dispatch, finish, start
-from tests.tasks import add
+from tests.tasks import add, record_run
 
 SOONER, LATER = datetime(2049, 1, 1, tzinfo=UTC), datetime(2050, 1, 1, tzinfo=UTC)
 requires_row_locks = pytest.mark.skipif(
@@ -149,3 +150,57 @@ def test_no_pause_stops_run_job():
     limits.pause(add)
     assert start() == []
     assert run_job(pk) == "succeeded"
+
+
+# Maps each kind of pause to its call and the options of the jobs that it stops.
+PAUSES = {
+    "task": (partial(limits.pause, add), {}),
+    "task with a rate": (partial(limits.pause, add), KINDS["rate"]),
+    "queue": (partial(Queue.objects.pause, "default"), {}),
+    "queue with a key": (partial(Queue.objects.pause, "default"), KINDS["key"]),
+    **{kind: (partial(limits.pause, "k"), KINDS[kind]) for kind in KINDS},
+}
+
+
+@pytest.mark.parametrize(("pause", "options"), PAUSES.values(), ids=PAUSES)
+def test_claim_sees_a_pause_that_was_stored_with_the_jobs(pause, options):
+    [decoy] = dispatch(task=record_run, **options)
+    with (
+        paused(claim_module, "_start_due_jobs") as polled,
+        in_thread(claim_once) as slow,
+    ):
+        polled.wait()
+        with transaction.atomic():
+            pause()
+            dispatch(3, **options)
+        polled.resume()
+        assert {*ids(slow.result().jobs + start())} <= {decoy}
+
+
+@requires_row_locks
+def test_second_read_of_a_claim_sees_a_pause_that_was_stored_with_the_jobs():
+    limits.pause(record_run)
+    dispatch(task=record_run)
+    start()  # This creates the key's row, for which a claim may have to start again.
+    dispatch(task=record_run)
+    earlier = dispatch()
+    with (
+        paused(LimitEnforcer, "select_startable_jobs", after=True) as first_read,
+        in_thread(claim_once) as slow,
+    ):
+        first_read.wait()
+        with transaction.atomic():
+            limits.pause(add)
+            dispatch(3)
+        first_read.resume()
+        assert {*ids(slow.result().jobs)} <= {*earlier}
+
+
+@requires_row_locks
+@pytest.mark.parametrize(("pause", "options"), PAUSES.values(), ids=PAUSES)
+def test_claim_does_not_wait_for_an_uncommitted_pause(pause, options):
+    jobs = dispatch(2, **options)
+    with transaction.atomic():
+        pause()
+        with in_thread(claim_once) as worker:
+            assert ids(worker.result().jobs) == jobs

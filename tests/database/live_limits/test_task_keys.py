@@ -75,8 +75,22 @@ def test_throttle_lets_a_backlog_out_slowly(options):
     assert ids(start()) == jobs[3:]
 
 
-def test_throttle_counts_jobs_of_all_kinds_but_not_those_that_were_running():
-    assert dispatch(2) == ids(start())
+@pytest.mark.parametrize("options", OWN_LIMITS.values(), ids=OWN_LIMITS)
+def test_throttle_counts_jobs_that_were_running(options):
+    dispatch(2, **options)
+    running = start()
+    limits.override(add, 2)
+    first, _ = dispatch(2, **options)
+    [cause, *_] = Job.objects.get(pk=first).why()
+    assert (cause.kind, cause.data["jobs"]) == ("blocked", ids(running))
+    assert start() == []
+    finish(running[:1])
+    # A run without the task's key wakes no job, so the periodic check does.
+    Job.objects.call_forgotten()
+    assert ids(start()) == [first]
+
+
+def test_throttle_counts_jobs_of_all_kinds():
     limits.override(add, 3)
     for options in OWN_LIMITS.values():
         dispatch(2, **options)

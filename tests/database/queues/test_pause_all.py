@@ -278,18 +278,17 @@ def test_live_worker_of_an_earlier_release_fails_the_command(sleeps):
 @commits
 @pytest.mark.parametrize("queue", ["--all", "default"])
 def test_claim_in_flight_starts_nothing_after_the_wait(queue):
-    # The released claim counts as a start for the rate.
-    add.using(concurrency="one", rate=Rate("api", 2, per=3600)).dispatch(1, 2)
+    add.using(concurrency="one", rate=Rate("api", 1, per=3600)).dispatch(1, 2)
     link = TokenTracker()
     claimer = make_claimer(link)
     with (
         paused(claim_module, "_start_due_jobs") as start,
-        in_thread(lambda: [claimer.claim(1), claimer.claim(1).jobs]) as claims,
+        in_thread(lambda: [claimer.claim(1).jobs for _ in range(2)]) as claims,
     ):
         start.wait()
         assert "No job is running." in run(f"pausequeue {queue} --wait")
         start.resume()
-    assert claims.result() == [None, []]
+    assert claims.result() == [[], []]
     job = Job.objects.get()
     assert (job.status, job.attempts, job.started_at) == ("pending", 0, None)
     claimer.close()
