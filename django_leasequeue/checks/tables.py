@@ -20,15 +20,9 @@ from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.job_ids import check_job_ids
 from django_leasequeue.checks.pgpool import check_pgpool
 from django_leasequeue.checks.repairs import check_indexes_and_triggers
-from django_leasequeue.concurrency import limits_to_column_values
-from django_leasequeue.concurrency.limit_keys import get_own_limits
 from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
-)
-from django_leasequeue.jobs.actions.current_limits import (
-    get_declared_limits,
-    has_outdated_limits,
 )
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
@@ -121,17 +115,6 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
                 "These jobs will fail. Give new parameters a default, or cancel the jobs and "
                 "dispatch new ones.",
             )
-        for outdated in _summarize_by_task(_iter_jobs_with_outdated_limits(alias)):
-            yield make_check_message(
-                "W126",
-                f"Database {alias!r} has {outdated.job_count} pending job(s) of "
-                f"{outdated.task!r} without the current rate or concurrency limits of their "
-                f"task and queue, for example job {outdated.example_job_id}.",
-                f"After the deploy, run 'manage.py jobs change --task {outdated.task} "
-                f"--limits update --database {alias}'. The command overwrites limits passed to "
-                "using() for the same keys. If using() overrides these limits on purpose, "
-                "make the task's option a function that returns them, or silence this check.",
-            )
 
 
 class UnrunnableJobs(NamedTuple):
@@ -193,30 +176,6 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
                 rebuild_arguments(options, args, kwargs, context)
             except TypeError as error:
                 yield pk, task, str(error)
-
-
-def _iter_jobs_with_outdated_limits(using: str) -> Iterator[tuple[int, str, str]]:
-    columns = (
-        "task",
-        "queue",
-        "args",
-        "kwargs",
-        "trace_context",
-        *limits_to_column_values([]),
-    )
-    for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
-        for job in jobs.only(*columns).iterator(chunk_size=100):
-            try:
-                declared = (
-                    get_declared_limits(
-                        job.task, job.args, job.kwargs, job.trace_context
-                    )
-                    or []
-                )
-            except Exception:
-                continue  # The task's function has failed, so the limits are unknown.
-            if has_outdated_limits(get_own_limits(job), declared, job.queue):
-                yield job.pk, job.task, ""
 
 
 def _sample_pending_jobs(using: str, limit: int) -> Iterator[QuerySet[Job]]:

@@ -48,7 +48,7 @@ class Concurrency:
       string with plain argument names, such as "tenant:{tenant_id}". In a dispatch, and in the
       result of a function, it is used literally.
     - `limit`: an integer, at least 1. Jobs with the same key may have different limits. Each
-      job obeys the limit that it was dispatched with, unless the key has an override.
+      job obeys its own limit, unless the key has an override.
     - `supersedes`: whether a new job cancels older pending jobs with the same key.
 
     Raises ValueError or TypeError for invalid values.
@@ -225,12 +225,8 @@ def get_waiting_line_id(key: str, per: float | None = None) -> int:
     return int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1
 
 
-def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
-    """Return the column values that store these limits in a job's row.
-
-    - `concurrency_key` and `concurrency_limit` hold the first concurrency limit.
-    - `limits` lists all limits if there is a rate limit or more than one key. Otherwise
-      it is None.
+def merge_limits(limits: Iterable[Limit]) -> list[Limit]:
+    """Return the limits in the order in which a job stores them, with the rates last.
 
     If two limits have the same key and period, they are merged into one with the lower
     limit and the higher cost.
@@ -243,8 +239,19 @@ def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
             cost = min(max(limit.cost, other.cost), lower)
             limit = limit._replace(limit=lower, cost=cost)
         merged[limit.key, limit.per] = limit
-    first = next((limit for limit in merged.values() if limit.per is None), None)
-    stored = [limit.to_json() for limit in merged.values()]
+    return list(merged.values())
+
+
+def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
+    """Return the column values that store these limits in a job's row.
+
+    - `concurrency_key` and `concurrency_limit` hold the first concurrency limit.
+    - `limits` lists all limits if there is a rate limit or more than one key. Otherwise
+      it is None.
+    """
+    merged = merge_limits(limits)
+    first = next((limit for limit in merged if limit.per is None), None)
+    stored = [limit.to_json() for limit in merged]
     return {
         "concurrency_key": first and first.key,
         "concurrency_limit": first and first.limit,

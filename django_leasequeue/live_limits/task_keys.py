@@ -91,7 +91,7 @@ class TaskKeyAttacher:
                     text = columns["limits"] and json.dumps(columns["limits"])
                     job = job._replace(**{**columns, "limits": text})
             updated.append(job)
-        _save_and_unblock(self._rows, changes)
+        save_and_unblock(self._rows, changes)
         return updated
 
     def wake_jobs_behind(self) -> None:
@@ -143,7 +143,7 @@ def _get_limit_columns(job: HasLimitColumns, keys: Iterable[str]) -> dict[str, A
     return limits_to_column_values([*get_own_limits(job), *attached])
 
 
-def _save_and_unblock(
+def save_and_unblock(
     rows: QuerySet[Job], changes: dict[int, dict[str, Any]], **shared: Any
 ) -> None:
     """Store each locked job's limit columns, and the `shared` values for all of them."""
@@ -154,7 +154,7 @@ def _save_and_unblock(
         columns["blocked"] = (
             Blocked.NOT_BLOCKED_WITH_LIMITS if has_limits else Blocked.NO
         )
-    for name in (*_LIMIT_COLUMNS, "blocked"):
+    for name in next(iter(changes.values())):
         values = {pk: columns[name] for pk, columns in changes.items()}
         first, *others = values.values()
         is_shared = all(value == first for value in others)
@@ -206,7 +206,7 @@ def _detach(rows: QuerySet[Job], ids: Collection[int], blocked: Blocked) -> set[
             job.pk: _get_limit_columns(job, [])
             for job in db.lock_available_rows(values)
         }
-        _save_and_unblock(rows, changes, unblocked_at=db.DatabaseNow())
+        save_and_unblock(rows, changes, unblocked_at=db.DatabaseNow())
         return changes
 
     jobs = db.filter_by_ids(rows, ids, status=Status.PENDING, blocked=blocked)

@@ -6,6 +6,7 @@ validated only once.
 """
 
 from collections.abc import Iterable
+from copy import deepcopy
 from datetime import datetime, timedelta
 from operator import attrgetter, is_
 from types import NoneType
@@ -24,6 +25,7 @@ from django_leasequeue.tasks.job_spec import (
     dump_arguments,
     prepare_job,
 )
+from django_leasequeue.tasks.limit_origins import copy_origin
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.origins import get_dispatch_origin
 from django_leasequeue.tasks.values import serialization
@@ -76,6 +78,7 @@ class JobSeries(NamedTuple):
         )  # Faster than replace().
         job.values = job.values | {"args": args, "kwargs": kwargs}
         job.arguments_json = {"args": args_text, "kwargs": kwargs_text}
+        job.trace_context = job.trace_context and deepcopy(job.trace_context)
         job.json_length = len(args_text) + len(kwargs_text)
         return job
 
@@ -120,6 +123,7 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                     )
                     if task.redaction is not None:
                         context = task.redaction.record_parameters(context)
+                    context = copy_origin(series.first.trace_context, context)
                 if (
                     origin == series.first.dispatched_by
                     and context == series.first.trace_context

@@ -45,6 +45,7 @@ class Ready(TypedDict):
     name: str
     stacks: NotRequired[bool]
     cancels_coroutines: NotRequired[bool]
+    limits: NotRequired[str]
 
 
 class Began(TypedDict):

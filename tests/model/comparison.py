@@ -65,10 +65,14 @@ class Comparison:
 
     def compare(self):
         """Compare all rows, and compare why() for each job whose row or causes have changed."""
-        expected = get_model_rows(self.model)
-        if mismatches := describe_differences(self.driver.rows(), expected):
+        real, expected = self.driver.rows(), get_model_rows(self.model)
+        # After a deploy, a row shows its old limits until a worker has met the job.
+        has_deployed = self.model.has_deployed
+        for row in (*real.values(), *expected.values()) if has_deployed else ():
+            del row["limits"], row["concurrency_key"]
+        if mismatches := describe_differences(real, expected):
             raise AssertionError("\n".join(mismatches))
-        for name, row in expected.items():
+        for name, row in () if has_deployed else expected.items():
             state = row, self.model.why(name)
             if self._last_checked_states.get(name) != state:
                 self._last_checked_states[name] = state
@@ -99,9 +103,6 @@ def agrees(call_, real, expected, model, in_transaction=False):
                 expected - _WAITING_FOR_TURN_CAUSES,
             )
             optional_causes.add("blocked")
-        job = model.jobs.get(call_.arguments["job"])
-        if job and job.status == "pending" and model._may_count_earlier_runs(job):
-            expected = expected | {"blocked"}
         if any(job.turn for job in model.jobs.values()):
             # The model doesn't know whether a turn is ahead of a job without a share.
             real, expected = real - {"next", "behind"}, expected - {"next", "behind"}

@@ -32,14 +32,14 @@ LEASE, SAFETY_BUFFER, MAX_ERRORS = 1830, 600, 10
 # Maps a status to (maximum age in seconds, maximum number of jobs kept). The task
 # "fleeting" overrides this with a retention of 0.
 RETENTION = {"succeeded": (630, None), "failed": (7230, 1), "cancelled": (3630, None)}
-# The per-queue settings CONCURRENCY, RATE and ISOLATE_AFTER. A rate is (limit, period in
-# seconds).
-QUEUE_CONCURRENCY = {"capped": 2}
-QUEUE_RATE = {"metered": (2, 930)}
+# The queue "capped" has a CONCURRENCY, and "metered" has a RATE with this period.
+QUEUE_RATE_PERIOD = 930
 QUEUE_ISOLATE_AFTER = {"other": 2, "capped": 2, "metered": 3}
 # The task "derived" builds its dedup id and its concurrency key from its argument,
 # using these templates.
 DERIVED_DEDUP_ID, DERIVED_CONCURRENCY_KEY = "id{}", "key{}"
+# The limits in the code until a deploy changes them: those of "derived" and of two queues.
+DECLARED_LIMITS = {"derived": 1, "capped": 2, "metered": 2}
 # The task "shared" does the same for its share, which has the weight 2.
 DERIVED_SHARE_KEY, DERIVED_SHARE_WEIGHT = "share{}", 2
 # The task "delayed" has this delay.
@@ -133,6 +133,8 @@ class Job:
     expires_at: int | None
     limits: list  # Concurrency limits come before rate limits.
 
+    # The options, "concurrency" and "rate", whose limits came from using() or change().
+    given: set = field(default_factory=set)
     status: str = "pending"
     round: int = 1
     attempts: int = 0
@@ -248,6 +250,7 @@ class Model:
         self.key_pause_ends = {}  # The same for each key. A task's key is "task:NAME".
         self.overrides = {}  # Maps (key, period) to the limit that replaces the jobs' own.
         self.changed_keys = set()  # The keys that were ever paused or overridden.
+        self.declared, self.has_deployed = dict(DECLARED_LIMITS), False
         self.sweeps = 0
         self.rate_usage = []  # Contains Usage objects, oldest first.
         # Maps (job name, claim count) to the worker's token, for each run that its
@@ -267,6 +270,8 @@ class Model:
             return getattr(self, call.operation)(**call.arguments)
         except ExpectedError as error:
             return "raises", str(error)
+        finally:
+            self._follow_code()
 
     def sleep(self, seconds):
         self.now += seconds
@@ -401,15 +406,14 @@ class Model:
             delay = TASK_DELAY if task == "delayed" else 0
         run_at = self.now + delay if run_at is None else run_at
         expires_at = expires_at if expires is None else self.now + expires
+        given = _get_given_options(concurrency or None, rate or None)
         if task == "derived":
             dedup = dedup or {"id": DERIVED_DEDUP_ID.format(arg)}
-            concurrency = concurrency or [
-                (fill_placeholder(DERIVED_CONCURRENCY_KEY, arg), 1)
-            ]
+        concurrency = concurrency or _get_task_limits(self.declared, task, arg)
         limits = [Limit(*limit) for limit in (*concurrency, *rate)]
         job = Job(
             name, task, arg, queue, priority, run_at, max_attempts, group, meta or {},
-            timeout, expires_at, _with_queue_limits(limits, queue),
+            timeout, expires_at, _with_queue_limits(self.declared, limits, queue), given,
             after=list(dict.fromkeys(after)), awaits_jobs=bool(after),
             even_if_failed=even_if_failed, created_at=self.now,
             after_group=after_group, awaited_group=after_group,
@@ -516,6 +520,7 @@ class Model:
         if replace and holder.status == "pending" and not needs_rerun:
             outcome = "replaced"
             holder.limits, holder.expires_at = new.limits, new.expires_at
+            holder.given = new.given
             is_too_late = self._expires_before(holder, holder.run_at) or (
                 holder.attempts and (holder.expires_at or inf) <= holder.run_at
             )
@@ -827,16 +832,16 @@ class Model:
             if delay is not None:
                 new.run_at = self.now + delay if delay else min(self.now, job.run_at)
             if limits:
-                _update_limits(new, keeps_others=limits == "update")
+                _update_limits(self.declared, new, keeps_others=limits == "update")
             if queue not in (None, job.queue):
                 job_limits = [
                     limit for limit in new.limits if limit.key != f"queue:{job.queue}"
                 ]
                 new.queue, new.limits = (
                     queue,
-                    _with_queue_limits(job_limits, queue),
+                    _with_queue_limits(self.declared, job_limits, queue),
                 )
-            _replace_limits(new, concurrency, rate)
+            _replace_limits(self.declared, new, concurrency, rate)
             if (new.lane, new.share, new.run_at) != (job.lane, job.share, job.run_at):
                 new.turn = None
             return new
@@ -983,6 +988,21 @@ class Model:
             del self.overrides[name]
         return bool(names)
 
+    def deploy(self, **limits):
+        """Change the limits in the code. None removes one."""
+        self.declared |= limits
+        self.has_deployed = True
+
+    def _follow_code(self):
+        """Give each job that isn't running the limits of the code, apart from given ones."""
+        for job in self.jobs.values() if self.has_deployed else ():
+            own = [limit for limit in job.limits if limit.key != f"queue:{job.queue}"]
+            if "concurrency" not in job.given:
+                keys = _get_task_limits(self.declared, job.task, job.arg)
+                own = [*keys, *(limit for limit in own if limit.per)]
+            if job.status != "running":
+                job.limits = _with_queue_limits(self.declared, own, job.queue)
+
     def _limits_in_force(self, job):
         """Return the job's limits with their overrides, and any override of its task."""
         limits = [
@@ -1111,6 +1131,7 @@ class Model:
             if is_lost and job.queue in queues:
                 self._recover_from_lost_worker(job, alone=job.suspect)
         self._cancel_expired(self.jobs.values())
+        self._follow_code()
         runs, chosen = set(), self._get_jobs({name for name, _ in started or ()})
         ready = self._ready_jobs(queues, alone)
         unclaimed = [
@@ -1119,7 +1140,12 @@ class Model:
             if started and job not in chosen
             if not job.limits and job.task_key not in self.changed_keys
         ]
-        for job in self._put_smaller_limits_first(ready, chosen, limit):
+        ordered = self._put_smaller_limits_first(ready, chosen, limit)
+        if self.has_deployed:
+            # A job can be overtaken until workers have updated its limits.
+            ordered = self._find_order(chosen) + [j for j in ready if j not in chosen]
+            ordered = [job for job in ordered if job in ready]
+        for job in ordered:
             if len(runs) == limit or self._full_limits(job):
                 continue
             if any(_must_wait_for_turn(job, other) for other in unclaimed):
@@ -1227,6 +1253,15 @@ class Model:
             if other.claim_order[:2] <= job.claim_order[:2]
             or _may_pass_by_turn(other, job)
         )
+
+    def _find_order(self, chosen):
+        """Return the jobs in an order that starts the smaller limits of each key first."""
+        ordered, left = [], [*chosen]
+        while left:
+            limits = [*map(self._limits_in_force, left)]
+            ranks = [sum(_has_smaller_limit(b, a) for b in limits) for a in limits]
+            ordered.append(left.pop(ranks.index(min(ranks))))
+        return ordered
 
     def _put_smaller_limits_first(self, ready, chosen, limit):
         """Return `ready`, with each chosen job ahead of those that it may have overtaken.
@@ -1974,32 +2009,41 @@ def _waits_for(job, other):
     return _follows(job, other) or job.awaited_group == (other.group or "")
 
 
-def _with_queue_limits(limits, queue):
+def _with_queue_limits(code, limits, queue):
     """Return `limits` plus the queue's limits, with the concurrency limits first."""
-    key, limits = f"queue:{queue}", [*limits]
-    if queue in QUEUE_CONCURRENCY:
-        limits.append(Limit(key, QUEUE_CONCURRENCY[queue]))
-    if queue in QUEUE_RATE:
-        limits.append(Limit(key, *QUEUE_RATE[queue]))
+    if limit := code.get(queue):
+        per = QUEUE_RATE_PERIOD if queue == "metered" else None
+        limits = [*limits, Limit(f"queue:{queue}", limit, per)]
     return sorted(limits, key=lambda limit: bool(limit.per))
 
 
-def _update_limits(job, keeps_others):
+def _get_task_limits(code, task, arg):
+    limit = code.get(task)
+    return (
+        [Limit(fill_placeholder(DERIVED_CONCURRENCY_KEY, arg), limit)] if limit else []
+    )
+
+
+def _get_given_options(concurrency, rate):
+    options = {"concurrency": concurrency, "rate": rate}
+    return {name for name, value in options.items() if value is not None}
+
+
+def _update_limits(code, job, keeps_others):
     """Give a job the limits of its task and queue."""
-    declared = []
-    if job.task == "derived":
-        declared = [Limit(fill_placeholder(DERIVED_CONCURRENCY_KEY, job.arg), 1)]
+    declared = _get_task_limits(code, job.task, job.arg)
     if not keeps_others:
-        job.limits = _with_queue_limits(declared, job.queue)
+        job.limits, job.given = _with_queue_limits(code, declared, job.queue), set()
     elif not set(declared) <= set(job.limits):
         has_own_key = job.concurrency_key not in (None, f"queue:{job.queue}")
         job.limits[has_own_key:has_own_key] = declared
 
 
-def _replace_limits(job, concurrency, rate):
+def _replace_limits(code, job, concurrency, rate):
     """Give a job these limits as a dispatch would. None keeps the limits of that kind."""
     given = [Limit(*limit) for limit in (*(concurrency or ()), *(rate or ()))]
-    dispatched = _with_queue_limits(given, job.queue)
+    job.given |= _get_given_options(concurrency, rate)
+    dispatched = _with_queue_limits(code, given, job.queue)
     keys = job.limits if concurrency is None else dispatched
     rates = job.limits if rate is None else dispatched
     job.limits = [

@@ -13,7 +13,7 @@ import pytest
 
 from tests.model.comparison import Comparison
 from tests.model.random_calls import FEATURES, SeededCalls
-from tests.model.reference import call
+from tests.model.reference import DECLARED_LIMITS, call
 from tests.model.shrinking import shrink
 from tests.support.helpers import REPEAT_FACTOR
 
@@ -170,3 +170,34 @@ def test_backlogs_take_turns(seed):
             )
             for call_ in (change, call("give_turns"), claim):
                 comparison.step(call_, compare=False)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_deploys_that_change_limits(seed):
+    rng = random.Random(seed)
+    calls = SeededCalls(["concurrency", "rate", "live limits"])
+    weights = {
+        "claim": 12,
+        "settle": 6,
+        "release": 2,
+        "retry": 3,
+        "override": 1,
+        "reset": 1,
+    }
+    comparison, names = Comparison(), count(1)
+    # The limits are added, changed three times and removed.
+    for choices in [None], [1, 2], [1, 2, 3], [1, 2, 3], [1, 3], [None]:
+        limits = {name: rng.choice(choices) for name in DECLARED_LIMITS}
+        comparison.step(call("deploy", **limits))
+        for _ in range(4):
+            name, queue = next(names), rng.choice(["default", "capped", "metered"])
+            options = rng.choice([{}, {}, {}, {"concurrency": [("k", 2)]}])
+            options |= {
+                "task": rng.choice(["plain", "derived", "derived"]),
+                "queue": queue,
+            }
+            dedup = {"id": str(name)}
+            comparison.step(call("dispatch", name=name, dedup=dedup, **options), False)
+        for _ in range(6):
+            comparison.step(calls.draw_call(rng, comparison.model, weights), False)
+        comparison.compare()

@@ -2,11 +2,14 @@
 
 from uuid import uuid4
 
-from django_leasequeue import Concurrency, Rate
+from django_leasequeue import Concurrency, Rate, clock
+from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.worker.chores.limit_updater import LimitUpdater
 from tests.support.job_rows import WORKER
+from tests.support.workers import options as make_options
 from tests.tasks import add
 
 HOUR = 3600
@@ -38,6 +41,18 @@ def start(queues="*", **options):
         if not result.jobs and (result.seconds_until_due or 1) > 0:
             return started
     raise AssertionError("The worker doesn't become idle.")
+
+
+def update_limits(options=None):
+    """Let a worker that has just started raise the limits of blocked jobs. Return its chore."""
+    # A clock that stands still would make the jobs seem as young as the worker.
+    options = options or make_options(started_at=clock.now() + 1)
+    updater = LimitUpdater(options, WORKER)
+    updater.record_claim(ClaimResult([], None), has_keys=True)
+    while updater.seconds_until_due == 0:
+        updater.run()
+        assert not updater.is_failing
+    return updater
 
 
 def finish(jobs):

@@ -55,7 +55,7 @@ A process doesn't claim at all if:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -80,11 +80,13 @@ from django_leasequeue.db.claim_order import LANE_ORDER, claim_sort_key
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
+from django_leasequeue.live_limits.deploys import LimitTightener
 from django_leasequeue.live_limits.task_keys import TaskKeyAttacher
 from django_leasequeue.live_limits.wakeups import wake_jobs_of_changed_keys
 from django_leasequeue.queues import queue_pauses
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked, Status
+from django_leasequeue.tasks import registry
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -178,6 +180,10 @@ class ClaimResult(NamedTuple):
     has_jobs_waiting_for_slots: bool = False
     # Whether a rate limit will let a due job start before a timed worker's time is up.
     expects_rate_limited_jobs: bool = False
+    # Whether any job waits in the line of a rate or concurrency limit.
+    has_waiting_lines: bool = False
+    # Whether a job has a limit that the code has raised or removed.
+    found_outdated_limits: bool = False
 
 
 class _PollResult(NamedTuple):
@@ -192,6 +198,7 @@ class _PollResult(NamedTuple):
     suspect_lanes: list[db.Lane]
     has_task_keys: bool
     processed_jobs_waiting_for_limits: bool
+    has_waiting_lines: bool
 
 
 class _StartedJobs(NamedTuple):
@@ -203,6 +210,7 @@ class _StartedJobs(NamedTuple):
     has_stopped_early: bool = False
     needs_free_threads: bool = False
     has_jobs_waiting_for_slots: bool = False
+    found_outdated_limits: bool = False
 
 
 def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
@@ -254,6 +262,8 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
         has_stopped_early=started.has_stopped_early,
         needs_free_threads=started.needs_free_threads,
         has_jobs_waiting_for_slots=started.has_jobs_waiting_for_slots,
+        has_waiting_lines=poll.has_waiting_lines,
+        found_outdated_limits=started.found_outdated_limits,
     )
 
 
@@ -300,6 +310,7 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
         ],
         has_task_keys=found.has_task_keys,
         processed_jobs_waiting_for_limits=moved,
+        has_waiting_lines=found.next_wake_in_seconds is not None,
     )
 
 
@@ -326,9 +337,13 @@ def _start_due_jobs(
             unwritable
             or request.has_task_keys
             or any(lane.may_have_concurrency_keys or lane.limited for lane in lanes)
+            or any(conf.limits(lane.queue) for lane in lanes)
         ):
             return _start_with_limits(rows, request, targets, unwritable)
-        return _start_without_limits(rows, request, targets)
+        started = _start_without_limits(rows, request, targets)
+        if started.has_stopped_early and not started.rows:
+            return _start_with_limits(rows, request, targets)
+        return started
     except Error as error:
         if not db.is_row_specific_error(error, connections[rows.db]):
             raise
@@ -341,13 +356,20 @@ def _start_due_jobs(
 def _start_without_limits(
     rows: QuerySet[Job], request: ClaimRequest, targets: list[db.ClaimTarget]
 ) -> _StartedJobs:
-    """Mark up to `request.limit` due jobs as running, one queue and priority after another."""
+    """Mark up to `request.limit` due jobs as running, one queue and priority after another.
+
+    Stop early at a lane whose next jobs may be older than their task's limits.
+    """
+    limited_tasks = registry.get_names_with_fixed_limits()
     is_one_statement = len(targets) == 1 and db.can_write_without_transaction(rows)
     started: list[db.ClaimedJobRow] = []
     with nullcontext() if is_one_statement else db.write_transaction(rows):
         for target in targets:
             if remaining := request.limit - len(started):
-                started += db.start_due_jobs(rows, target, remaining)
+                jobs = db.start_due_jobs(rows, target, remaining, limited_tasks)
+                if limited_tasks and not jobs:
+                    return _StartedJobs(started, has_stopped_early=True)
+                started += jobs
     return _StartedJobs(started)
 
 
@@ -372,6 +394,7 @@ def _start_with_limits(
     suspects = [_get_due_jobs(rows, lane, []) for lane in request.suspect_lanes]
     rival_finder = RivalFinder(rows, request.selection.get_queue_position, suspects)
     task_keys = TaskKeyAttacher(rows, request.has_task_keys)
+    tightener = LimitTightener(rows)
     while True:
         admission = LimitEnforcer(
             rows, rival_finder, task_keys.find_runs, marking, busy
@@ -390,7 +413,7 @@ def _start_with_limits(
                         rows,
                         target,
                         limit - len(started),
-                        task_keys,
+                        lambda jobs: task_keys.update(tightener.update(jobs)),
                         admission,
                         unwritable,
                     )
@@ -425,6 +448,7 @@ def _start_with_limits(
                     needs_free_threads or admission.has_held_back_jobs,
                     needs_free_threads,
                     admission.has_jobs_waiting_for_slots,
+                    tightener.has_found_outdated_limits,
                 )
 
 
@@ -432,7 +456,7 @@ def _start_jobs_within_limits(
     rows: QuerySet[Job],
     target: db.ClaimTarget,
     limit: int,
-    task_keys: TaskKeyAttacher,
+    update_limits: Callable[[list[db.ClaimedJobRow]], list[db.ClaimedJobRow]],
     admission: LimitEnforcer,
     unwritable: Sequence[int],
 ) -> list[db.ClaimedJobRow]:
@@ -445,7 +469,7 @@ def _start_jobs_within_limits(
     for _ in range(_MAX_READS_PER_LANE):
         if len(started) >= limit:
             break
-        locked = task_keys.update(db.lock_due_jobs(rows, target, read_size, unwritable))
+        locked = update_limits(db.lock_due_jobs(rows, target, read_size, unwritable))
         admitted, read_again = admission.select_startable_jobs(
             locked, limit - len(started)
         )

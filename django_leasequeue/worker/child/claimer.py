@@ -25,6 +25,7 @@ from django_leasequeue.queues.queue_pauses import SLOW_CLAIM_SECONDS, PausedQueu
 from django_leasequeue.queues.queue_selection import shortest_lease
 from django_leasequeue.worker.child.rate_forecast import will_rate_allow_a_job
 from django_leasequeue.worker.chores.chore import Chore
+from django_leasequeue.worker.chores.limit_updater import LimitUpdater
 from django_leasequeue.worker.connections.database_outage import (
     DatabaseReachability,
     DatabaseRetry,
@@ -117,6 +118,7 @@ class Claimer(JobSource):
         self._blocked_job_sweeper = BlockedJobSweeper(self._job_queryset)
         self._blocked_job_sweeper.postpone_until(options.chores_due_at)
         self._sweep_retry = DatabaseRetry("check for blocked jobs", options.database)
+        self._limit_updater = LimitUpdater(options, worker)
         self._claim_memory = db.ClaimMemory()
         self._started_at = clock.now()
         interval = (
@@ -157,6 +159,7 @@ class Claimer(JobSource):
         if token is None:
             self.retry_delay = _TOKEN_RESEND_DELAY_SECONDS
             return None
+        self._limit_updater.run_if_due()
         now = clock.now()
         try:
             with self._statement_timeout:
@@ -192,6 +195,10 @@ class Claimer(JobSource):
             self._next_expiry_check_at = now
         if claim.found_jobs_with_concurrency_key:
             self._blocked_job_sweeper.run_within(_KEY_CHECK_SECONDS)
+        self._limit_updater.record_claim(claim, self._blocked_job_sweeper.has_keys)
+        if not claim.jobs and self._limit_updater.seconds_until_due == 0:
+            # Keep the loop awake, and --drain running, for the jobs that this may unblock.
+            claim = claim._replace(seconds_until_due=0.0)
         release_in = self._unanswered_claim_tracker.seconds_until_next_release
         if release_in is not None:
             due_in = (
@@ -478,6 +485,8 @@ class BlockedJobSweeper(Chore):
         self._group_check = Chore(jobs.start_left_behind, _IDLE_KEY_CHECK_SECONDS)
         # The last concurrency key checked, or "" to start from the first.
         self._last_key = ""
+        #: Whether the last check has found any concurrency key.
+        self.has_keys = False
 
     @property
     def is_in_progress(self) -> bool:
@@ -489,7 +498,7 @@ class BlockedJobSweeper(Chore):
             self._group_check.run_in(0)
             self._last_key = ""
         self._group_check.run_if_due()
-        self._last_key, has_keys = self._jobs.call_forgotten(self._last_key)
+        self._last_key, self.has_keys = self._jobs.call_forgotten(self._last_key)
         while thorough and self._last_key:
-            self._last_key, has_keys = self._jobs.call_forgotten(self._last_key)
-        self.run_in(_KEY_CHECK_SECONDS if has_keys else _IDLE_KEY_CHECK_SECONDS)
+            self._last_key, self.has_keys = self._jobs.call_forgotten(self._last_key)
+        self.run_in(_KEY_CHECK_SECONDS if self.has_keys else _IDLE_KEY_CHECK_SECONDS)

@@ -49,6 +49,7 @@ class _WorkerProcess(NamedTuple):
     tasks: list[str]
     get_usage: Callable[[], ThreadUsage | None]
     get_idle_seconds: Callable[[], int]
+    limits: str
 
     def get_usage_columns(self) -> dict[str, int | None]:
         """Return the values of the columns that say how many threads are busy."""
@@ -90,14 +91,16 @@ class Heartbeat(Chore):
         tasks: list[str],
         get_usage: Callable[[], ThreadUsage | None] = lambda: None,
         get_idle_seconds: Callable[[], int] = lambda: 0,
+        limits: str = "",
     ) -> None:
         """Add a worker, whose row is created by the next heartbeat.
 
         Each heartbeat stores the results of `get_usage()` and `get_idle_seconds()` in the row.
+        `limits` is the digest of the limits that the worker's code declares.
         """
         with self._lock:
             self._running_workers[name] = _WorkerProcess(
-                pid, tasks, get_usage, get_idle_seconds
+                pid, tasks, get_usage, get_idle_seconds, limits
             )
             self.run_in(0)
 
@@ -201,6 +204,7 @@ class Heartbeat(Chore):
                 # 2, it replies to a StackRequest. Since 3, its threads share connections.
                 # Since 4, it obeys a global pause. Since 5, it obeys LimitKey.
                 "protocol": 5,
+                "limits": process.limits,
             },
         }
 

@@ -7,7 +7,6 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import Concurrency, Rate, db
-from django_leasequeue.checks.tables import _iter_jobs_with_outdated_limits
 from django_leasequeue.concurrency import Limit
 from django_leasequeue.concurrency.limit_keys import get_own_limits
 from django_leasequeue.live_limits import task_keys
@@ -261,11 +260,9 @@ def test_paused_job_has_current_limits(mode, settings):
     dispatch(1)
     limits.pause(add)
     start()
-    assert not list(_iter_jobs_with_outdated_limits("default"))
     assert not Job.objects.all().change(limits=mode).changed
     queues = {"default": {"CONCURRENCY": 2}}
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": queues}
-    assert list(_iter_jobs_with_outdated_limits("default"))
     Job.objects.all().change(limits=mode)
     assert get_own_limits(Job.objects.get()) == [Limit("queue:default", 2)]
     assert start() == []

@@ -8,6 +8,7 @@ from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.testing import run_jobs
 from tests.manual.http_responses import answer_with
 from tests.support.job_rows import claim
+from tests.support.live_limits import update_limits
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def test_rate_holds_jobs_back_and_429_uses_no_attempt(page):
 
 def test_spent_budget_is_seen_raised_and_reset(page):
     page.run("Stay within an API's limit")
-    show, override, reset, change = page.blocks("When the budget is spent")
+    show, override, reset = page.blocks("When the budget is spent")
     publish_price = page.shop.tasks.publish_price
     Job.objects.dispatch_many(map(publish_price.spec, range(250)))
 
@@ -47,7 +48,7 @@ def test_spent_budget_is_seen_raised_and_reset(page):
     page.run("Stay within an API's limit")
     assert count_starts() == 0
     own = publish_price.using(concurrency="import", delay=3600).dispatch(7).job
-    change.run()
+    update_limits()
     assert count_starts() == 10
     own.refresh_from_db()
     assert own.concurrency_key == "import"

@@ -101,25 +101,23 @@ def dispatch_to_mail_queue(page, count):
     Job.objects.dispatch_many([mail.spec(1, 42) for _ in range(count)])
 
 
-def test_new_queue_rate_neither_limits_nor_counts_waiting_jobs(page, settings):
+def test_new_queue_rate_limits_waiting_and_retried_jobs(page, settings):
+    dispatch_to_mail_queue(page, 4)
+    assert len(run_jobs()) == 4
     dispatch_to_mail_queue(page, 4)
     set_mail_rate(settings, 2)
-    assert len(run_jobs()) == 4
     Job.objects.finished().retry()
-    assert len(run_jobs()) == 4
-    dispatch_to_mail_queue(page, 4)
     assert len(run_jobs()) == 2
 
 
 @pytest.mark.parametrize("old_limit", [None, 1])
-@pytest.mark.parametrize("example", [0, 1], ids=["command", "python"])
-def test_update_of_limits_applies_the_new_rate(page, settings, old_limit, example):
+def test_update_of_limits_applies_the_new_rate(page, settings, old_limit):
     set_mail_rate(settings, old_limit)
     dispatch_to_mail_queue(page, 4)
     jobs = Job.objects.values_list("pk", "queue", "priority", "run_at")
     before = list(jobs.all())
     set_mail_rate(settings, 2)
-    page.blocks("Changing a limit")[example].run()
+    page.blocks("Changing a limit")[0].run()
     assert list(jobs.all()) == before
     assert len(run_jobs()) == 2
 

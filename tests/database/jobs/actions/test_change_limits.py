@@ -1,6 +1,5 @@
 """Tests for limits that a function computes, and for giving waiting jobs new limits."""
 
-import shlex
 from datetime import timedelta
 from enum import Enum
 from unittest import mock
@@ -12,7 +11,6 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate, every
-from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.checks.tasks import check_schedules
 from django_leasequeue.concurrency import Limit, get_job_limits
 from django_leasequeue.models import Job, Schedule
@@ -60,11 +58,6 @@ def planned_task(option, **options):
 
 def get_limits(job):
     return [limit[:2] for limit in get_job_limits(Job.objects.get(pk=job.id))]
-
-
-def get_hints():
-    messages = check_tables("default", [])
-    return [message.hint for message in messages if message.id == "leasequeue.W126"]
 
 
 def set_queue_limits(settings):
@@ -169,9 +162,8 @@ def test_replacing_duplicate_brings_the_current_plan():
 # --- Applying a new plan
 
 
-def apply_by_hint(option, limit):
-    [hint] = get_hints()
-    call_command(*shlex.split(hint.split("'")[1])[1:], "--yes")
+def apply_by_command(option, limit):
+    call_command("jobs", "change", "--queue=default", "--limits=update", "--yes")
 
 
 def apply_in_transaction(option, limit):
@@ -185,7 +177,9 @@ def apply_directly(option, limit):
 
 
 @both_options
-@pytest.mark.parametrize("apply", [apply_by_hint, apply_in_transaction, apply_directly])
+@pytest.mark.parametrize(
+    "apply", [apply_by_command, apply_in_transaction, apply_directly]
+)
 @pytest.mark.parametrize(("old", "new", "starts"), [(2, 5, 3), (5, 3, 1), (None, 3, 3)])
 def test_new_plan_changes_how_many_waiting_jobs_start(option, apply, old, new, starts):
     set_plan(1, old), set_plan(2, 1)
@@ -196,10 +190,8 @@ def test_new_plan_changes_how_many_waiting_jobs_start(option, apply, old, new, s
         # With the old limit of 2, the other jobs now wait in line.
         running = claim(100 if old == 2 else 2)
         assert len(running) == 2
-        assert not get_hints()
         set_plan(1, new)
         apply(option, new)
-        assert not get_hints()
     assert [job.args for job in claim()] == ["[1]"] * starts
     assert not claim()
     assert get_limits(running[0]) == ([("customer:1", old)] if old else [])
@@ -226,7 +218,6 @@ def test_reset_applies_a_plan_without_a_limit(option):
         task.dispatch(1), task.dispatch(1), task.dispatch(1)
         assert len(claim()) == 1
         set_plan(1, None)
-        assert not get_hints()
         Job.objects.all().change(limits="reset")
     assert len(claim()) == 2
 
@@ -249,7 +240,6 @@ def test_error_of_a_function_names_the_job_and_undoes_its_batch(error):
             (error, CommandError), match=f"(?s)No plan.*job {broken.pk}"
         ):
             call_command("jobs", "change", "--queue=default", "--limits=reset", "--yes")
-        assert len(get_hints()) == 1
     assert {job.concurrency_limit for job in Job.objects.all()} == {1}
 
 

@@ -1,13 +1,10 @@
-"""Tests for finding and updating the waiting jobs that have outdated limits."""
-
-import shlex
+"""Tests for change(limits=...)."""
 
 import pytest
 from django.core.management import call_command
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Rate
-from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.concurrency import Limit, get_job_limits
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
@@ -35,20 +32,12 @@ def dispatch_backlog(**options):
         Job.objects.dispatch_many([task.spec("a") for _ in range(6)])
 
 
-def get_hints():
-    messages = check_tables("default", [])
-    return [message.hint for message in messages if message.id == "leasequeue.W126"]
-
-
 @pytest.mark.parametrize("limit", [rate, slots])
-def test_w126_command_in_the_hint_limits_the_whole_backlog(limit):
+def test_command_updates_the_whole_backlog(limit):
     dispatch_backlog()
-    with temporary_task(mail, **limit(2)) as task:
-        task.dispatch("b")
-        [hint] = get_hints()
-        call_command(*shlex.split(hint.split("'")[1])[1:], "--yes")
-        assert not get_hints()
-        assert sorted(job.args for job in claim()) == ['["a"]', '["a"]', '["b"]']
+    with temporary_task(mail, **limit(2)):
+        call_command("jobs", "change", "--queue=default", "--limits=update", "--yes")
+    assert len(claim()) == 2
 
 
 @pytest.mark.parametrize(
@@ -58,16 +47,14 @@ def test_w126_command_in_the_hint_limits_the_whole_backlog(limit):
         {"concurrency": Concurrency("smtp:a", 9)},
     ],
 )
-def test_w126_hint_says_that_its_command_overwrites_limits_from_using(options):
+def test_update_overwrites_limits_from_using(options):
     with temporary_task(mail, **(rate if "rate" in options else slots)(2)) as task:
         overridden = task.using(**options).dispatch("a").job
         usual = task.dispatch("a").job
-        [hint] = get_hints()
-        call_command(*shlex.split(hint.split("'")[1])[1:], "--yes")
+        Job.objects.all().change(limits="update")
     assert get_job_limits(overridden) != get_job_limits(usual)
     overridden.refresh_from_db()
     assert get_job_limits(overridden) == get_job_limits(usual)
-    assert "overwrites limits passed to using()" in hint
 
 
 @pytest.mark.parametrize("limit", [rate, slots])
@@ -75,7 +62,6 @@ def test_raised_or_removed_limit_frees_blocked_jobs(limit):
     dispatch_backlog(**limit(1))
     assert len(claim()) == 1
     with temporary_task(mail, **limit(3)), transaction.atomic():
-        assert get_hints()
         assert len(Job.objects.all().change(limits="update").changed) == 5
     assert len(claim()) == 2
     with temporary_task(mail):
@@ -84,10 +70,9 @@ def test_raised_or_removed_limit_frees_blocked_jobs(limit):
     assert len(claim()) == 3
 
 
-def test_key_from_using_is_not_reported_and_stays_first():
+def test_key_from_using_stays_first():
     with temporary_task(mail, **slots(2)) as task:
         task.using(concurrency="own").dispatch("a")
-        assert not get_hints()
         Job.objects.all().change(limits="update", args=["b"])
     assert get_job_limits(Job.objects.get()) == [Limit("own", 1), Limit("smtp:b", 2)]
 
@@ -100,17 +85,15 @@ def test_new_job_is_up_to_date(settings, keys):
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": {"default": limits}}
     with temporary_task(mail, concurrency=keys, **rate(2)) as task:
         task.dispatch("a")
-        assert not get_hints()
         for mode in ("update", "reset"):
             assert not Job.objects.all().change(limits=mode).changed
 
 
 @pytest.mark.parametrize("change", [{"limits": "update"}, {"queue": "default"}])
-def test_new_rate_of_a_queue_is_reported_and_applied(settings, change):
+def test_new_rate_of_a_queue_is_applied(settings, change):
     dispatch_backlog()
     queues = {"default": {"RATE": {"limit": 2, "per": HOUR}}}
     settings.LEASEQUEUE = {**settings.LEASEQUEUE, "QUEUES": queues}
-    assert get_hints()
     Job.objects.all().change(**change)
     assert len(claim()) == 2
 

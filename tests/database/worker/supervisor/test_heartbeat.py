@@ -46,7 +46,13 @@ def test_worker_row_describes_worker():
     assert worker.pid == 77
     assert (worker.queues, worker.exclude) == (["mail", "*"], ["bulk", "slow"])
     assert worker.tasks == ["tests.tasks.add"]
-    assert set(worker.versions) == {"python", "django", "django_leasequeue", "protocol"}
+    assert set(worker.versions) == {
+        "python",
+        "django",
+        "django_leasequeue",
+        "protocol",
+        "limits",
+    }
     assert worker.started_at == worker.last_seen_at
 
 
