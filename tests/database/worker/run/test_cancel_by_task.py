@@ -165,7 +165,9 @@ def test_redacted_argument_is_hidden_in_reason(caplog):
 
 def test_truncated_event_line_does_not_leak_reason():
     line = json.dumps({"kind": "cancelled", "reason": "secret"})
-    hidden = events.redact_events(f'secret"}}\n{line}\n', REDACTED_PLACEHOLDER)
+    hidden = events.redact_events(
+        f'secret"}}\n{line}\n', lambda *args: REDACTED_PLACEHOLDER
+    )
     assert events.parse_events(hidden) == [
         {"kind": "cancelled", "reason": REDACTED_PLACEHOLDER}
     ]
