@@ -172,4 +172,4 @@ def test_truncated_event_line_does_not_leak_reason():
         {"kind": "cancelled", "reason": REDACTED_PLACEHOLDER}
     ]
     assert "secret" not in hidden
-    assert events.redact_events(None, REDACTED_PLACEHOLDER) is None
+    assert events.redact_events(None, lambda *args: "") is None
