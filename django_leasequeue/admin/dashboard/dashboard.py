@@ -18,7 +18,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.utils import timezone
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext_lazy, ngettext
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
@@ -35,6 +35,7 @@ from django_leasequeue.admin.queues.queue_admin import (
 )
 from django_leasequeue.admin.queues.queue_rows import build_queue_rows
 from django_leasequeue.admin.workers import WORKER_STATE_LABELS, render_served_queues
+from django_leasequeue.jobs.why.obstacles import ALL_BLOCKED
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
     MAX_JOB_COUNT,
@@ -143,6 +144,7 @@ MAX_SHOWN_WORKERS = 50
 MAX_SHOWN_SCHEDULES = 30
 MAX_SHOWN_FAILING_TASKS = 20
 MAX_SHOWN_TASK_TIMINGS = 30
+MAX_SHOWN_PAUSED_KEYS = 5
 # Maximum number of running jobs shown for each worker.
 MAX_SHOWN_JOBS_PER_WORKER = 5
 LAST_HOUR_CHART = ChartSpec(
@@ -184,7 +186,8 @@ def get_overview_context(
         ],
         "warnings": [
             _build_problem_context(item, urls) for item in snapshot.health.warnings
-        ],
+        ]
+        + _build_pause_warnings(figures.paused_keys, urls),
         "now": format_local_time(now),
         "zone": timezone.get_current_timezone_name(),
         "tiles": _build_summary_tiles(snapshot, urls, failed_url()),
@@ -250,6 +253,25 @@ def _build_problem_context(problem: Problem, urls: AdminUrlBuilder) -> dict[str,
     return {"sentence": problem.sentence, "url": url}
 
 
+def _build_pause_warnings(
+    keys: list[str], urls: AdminUrlBuilder
+) -> list[dict[str, str]]:
+    """Name the paused tasks and keys, which the health check ignores until many jobs wait."""
+    if not keys:
+        return []
+    sentence = ngettext(
+        "%(count)d task or key is paused: %(names)s",
+        "%(count)d tasks or keys are paused: %(names)s",
+        len(keys),
+    )
+    names = ", ".join(keys[:MAX_SHOWN_PAUSED_KEYS])
+    names += ", …" if len(keys) > MAX_SHOWN_PAUSED_KEYS else "."
+    sentence %= {"count": len(keys), "names": names}
+    return [
+        {"sentence": sentence, "url": urls.limits_url(), "label": _("Show the limits")}
+    ]
+
+
 def _build_summary_tiles(
     snapshot: Overview, urls: AdminUrlBuilder, failed_url: str
 ) -> list[dict[str, Any]]:
@@ -277,7 +299,7 @@ def _build_summary_tiles(
         {
             "label": _("Blocked"),
             "value": _format_total_job_count(figures, "blocked"),
-            "url": urls.changelist_url(Job, state="blocked"),
+            "url": urls.changelist_url(Job, state=ALL_BLOCKED),
         },
         {
             "label": _("Retrying"),

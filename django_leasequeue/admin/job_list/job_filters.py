@@ -21,6 +21,7 @@ from django_leasequeue.admin.job_list.job_range import (
 )
 from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.jobs.why.obstacles import (
+    ALL_BLOCKED,
     PendingState,
     get_filter_for_pending_state,
 )
@@ -165,13 +166,16 @@ class PendingStateFilter(admin.SimpleListFilter):
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+        # Only the counts of blocked jobs link to this choice.
+        if self.value() == ALL_BLOCKED:
+            return [*PendingState.choices, (ALL_BLOCKED, _("Blocked, even if paused"))]
         return list(PendingState.choices)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         state = self.value()
         if state is None:
             return queryset
-        if state not in PendingState.values:
+        if state not in (*PendingState.values, ALL_BLOCKED):
             raise IncorrectLookupParameters(f"{state!r} is not a valid state.")
         return queryset.filter(get_filter_for_pending_state(state))
 

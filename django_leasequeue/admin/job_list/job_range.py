@@ -21,6 +21,7 @@ from django_leasequeue.db.queries.bounded_reads import (
     get_pending_index_ranges,
 )
 from django_leasequeue.jobs.why.obstacles import (
+    ALL_BLOCKED,
     PendingState,
     get_filter_for_pending_state,
 )
@@ -374,7 +375,7 @@ def _find_pending_job_ids(
         else jobs.filter(get_filter_for_pending_state(filters.state))
     )
     names = []
-    if filters.state != PendingState.BLOCKED:
+    if filters.state not in (PendingState.BLOCKED, ALL_BLOCKED):
         names = get_queue_names(jobs) if filters.queue is None else [filters.queue]
     # The jobs of a paused key or task are in any queue, and mostly marked as blocked.
     includes_paused_keys = (
@@ -383,7 +384,7 @@ def _find_pending_job_ids(
     )
     state = None if includes_paused_keys else filters.state
     queues = _select_queues_for_state(names, state, jobs.db)
-    includes_blocked = state in (None, PendingState.BLOCKED)
+    includes_blocked = state in (None, PendingState.BLOCKED, ALL_BLOCKED)
     for index, ranges in get_pending_index_ranges(queues).items():
         if index == "leasequeue_claim":
             ids, is_complete = _read_job_ids_from_index(

@@ -11,6 +11,7 @@ from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder
 from django_leasequeue.db import routing
+from django_leasequeue.jobs.why.obstacles import ALL_BLOCKED
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring import MAX_JOB_COUNT, QueueFigures
 from django_leasequeue.monitoring.current import (
@@ -88,7 +89,7 @@ def _build_queue_row(
         "ready_url": ""
         if queue.paused
         else urls.changelist_url(Job, **query, state="ready"),
-        "blocked_url": urls.changelist_url(Job, **query, state="blocked"),
+        "blocked_url": urls.changelist_url(Job, **query, state=ALL_BLOCKED),
         "workers_url": urls.changelist_url(Worker, state="live", takes=queue.name),
         "blocked": _format_queue_job_count(queue, "blocked"),
         "running": _format_queue_job_count(queue, "running"),

@@ -74,6 +74,9 @@ class PendingState(TextChoices):
     BLOCKED = "blocked", _("Blocked")
 
 
+# Selects the jobs that the statistics count as blocked. Those count index entries, so they
+# include the jobs whose state is "paused" because they wait for a paused task or key.
+ALL_BLOCKED = "all_blocked"
 _OBSTACLE_BY_BLOCKED_COLUMN_VALUE: dict[int, Obstacle] = {
     Blocked.AWAITS_SLOT: Obstacle.NO_FREE_SLOT,
     Blocked.AWAITS_TURN_IN_LINE: Obstacle.AWAITS_LIMIT,
@@ -144,12 +147,14 @@ def is_retrying(job: JobWithCurrentWait, now: datetime) -> bool:
 
 
 def get_filter_for_pending_state(state: str) -> Q:
-    """Return a filter for the jobs in the given state."""
+    """Return a filter for the jobs in the given state, which may be ALL_BLOCKED."""
     pending = Q(status=Status.PENDING)
     is_due = Q(run_at__lte=db.DatabaseNow())
-    if state == PendingState.BLOCKED:
+    if state in (PendingState.BLOCKED, ALL_BLOCKED):
         # List the values instead of negating NOT_BLOCKED_STATES, so that an index can be used.
         blocked = pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_COLUMN_VALUE))
+        if state == ALL_BLOCKED:
+            return blocked
         return blocked & ~(
             Q(blocked__in=NO_DEPENDENCY_STATES) & is_due & has_paused_key()
         )

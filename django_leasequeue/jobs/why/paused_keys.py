@@ -10,7 +10,9 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from django.apps import apps
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet, Value
+from django.db.models.functions import Concat, Length, Replace
+from django.db.models.lookups import LessThan
 
 from django_leasequeue.concurrency import (
     Limit,
@@ -26,6 +28,7 @@ from django_leasequeue.concurrency.limit_keys import (
     limit_keys_queryset,
 )
 from django_leasequeue.live_limits.task_keys import get_task_keys, get_task_names
+from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
 
 if TYPE_CHECKING:
@@ -73,8 +76,8 @@ def find_paused_keys(rows: QuerySet[Job], jobs: Collection[Job]) -> dict[int, st
 def has_paused_key() -> Q:
     """Return a filter for the jobs whose task or key is paused.
 
-    Portable SQL can't search the `limits` column. So a rate or a further concurrency key
-    counts only once the job waits in its line.
+    A rate or a further concurrency key counts once the job waits in its line. Until a job
+    is blocked, its `limits` are searched as text, which misses a key that JSON escapes.
     """
     # A subquery is evaluated in the database of the queryset that it filters.
     paused, lines, entries = (
@@ -83,9 +86,13 @@ def has_paused_key() -> Q:
     )
     paused = paused.filter(IS_PAUSED)
     paused_lines = lines.filter(key__in=paused.values("key")).values("pk")
+    # Only REPLACE() is case-sensitive everywhere: MySQL's INSTR() and SQLite's LIKE aren't.
+    limits, entry = OuterRef("limits"), Concat(Value('"key":"'), "key", Value('"'))
+    in_limits = paused.filter(LessThan(Length(Replace(limits, entry)), Length(limits)))
     condition = (
         Q(task__in=paused.values("task"))
         | Q(concurrency_key__isnull=False, concurrency_key__in=paused.values("key"))
+        | Q(Q(blocked=Blocked.NOT_BLOCKED_WITH_LIMITS), Exists(in_limits))
         | Q(Exists(entries.filter(job=OuterRef("pk"), line__in=paused_lines)))
     )
     for names in map(get_task_names, registry.get_task_names()):

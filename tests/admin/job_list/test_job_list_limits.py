@@ -326,6 +326,7 @@ QUERY_STRINGS = [
     "?state=ready",
     "?state=paused",
     "?state=blocked",
+    "?state=all_blocked",
     "?ended_since={day}&status__exact=failed",
     "?task=tests.tasks.add",
     "?group=import",

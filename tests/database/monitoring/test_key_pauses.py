@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from django_leasequeue import Concurrency, Rate
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, LimitKey, Worker
 from django_leasequeue.monitoring import Limits, current, health
 from django_leasequeue.testing import moving_clock
@@ -125,3 +126,30 @@ def test_override_that_misses_its_rate_gets_a_warning(per):
     LimitKey.objects.reset("k")
     LimitKey.objects.override("k", 5)
     assert warnings() == {}
+
+
+@pytest.mark.parametrize("key", ["k", "task:tests.tasks.add"])
+def test_dashboard_names_a_pause_without_jobs(admin_client, clock, key):
+    def is_well():
+        return "leasequeue-well" in page(admin_client, f"{JOBS}dashboard/?region")
+
+    make_worker(last_seen_at=DatabaseNow(HOUR))
+    LimitKey.objects.override(add, 5)
+    assert is_well()
+    LimitKey.objects.pause(key, until=60)
+    html = page(admin_client, f"{JOBS}dashboard/")
+    assert f'1 task or key is paused: {key}. <a href="{JOBS}limits/"' in html
+    assert not is_well()
+    clock.move(61)
+    assert is_well()
+    LimitKey.objects.pause(key)
+    assert not is_well()
+    LimitKey.objects.resume(key)
+    assert is_well()
+
+
+def test_dashboard_names_the_first_paused_keys(admin_client):
+    for key in "gfedcba":
+        LimitKey.objects.pause(key)
+    html = page(admin_client, f"{JOBS}dashboard/")
+    assert "7 tasks or keys are paused: a, b, c, d, e, …" in html

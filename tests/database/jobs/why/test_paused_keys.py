@@ -84,6 +84,13 @@ def test_pause_is_the_only_cause_before_and_after_a_claim(pause):
     assert str(ATTACHED_KEY_LIMIT) not in str([c.as_dict() for c in job.why()])
 
 
+@pytest.mark.parametrize("key", ["K", "kk", "_", "limit", "Zoë"])
+def test_pause_of_a_rate_matches_only_its_key(key):
+    job, other = dispatch(rate=Rate(key, 1, per=HOUR)), dispatch(rate=RATE)
+    LimitKey.objects.pause("k")
+    assert (get_states(job), get_states(other)) == (["ready"], ["paused"])
+
+
 def test_suggested_command_resumes_the_key():
     job = dispatch(concurrency="Ann's key")
     LimitKey.objects.pause("Ann's key")
@@ -106,6 +113,7 @@ def test_state_is_paused(pause, admin_client, capsys):
     job, later = dispatch(**options), dispatch(**options, delay=HOUR)
     follower = dispatch(**options, after=job)
     LimitKey.objects.pause(key)
+    assert get_states(job) == ["paused"]
     assert not claim()
     other = dispatch(fail)
     expected = {job: "paused", later: "scheduled", follower: "blocked", other: "ready"}
