@@ -36,6 +36,7 @@ from django_leasequeue.schedules.warnings import (
     get_short_month_warnings,
     iter_option_warnings,
     reject_mistakes,
+    reject_padded_name,
 )
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike
@@ -116,6 +117,7 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         """Implement put() without logging warnings, for callers that display them themselves."""
         rows = self._get_write_queryset()
         check_storable_string("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
+        reject_padded_name(name, rows)
         if not isinstance(when, Recurrence):
             raise TypeError(f"when must be cron(...) or every(...), not {when!r}.")
         if when.name not in (None, name):

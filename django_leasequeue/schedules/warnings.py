@@ -19,6 +19,8 @@ from django_leasequeue.tasks.recurrence import (
 )
 
 if TYPE_CHECKING:
+    from django.db.models import QuerySet
+
     from django_leasequeue.models import Schedule
 
 # The valid values of each cron field: second, minute, hour, day of month, month, day of week.
@@ -45,6 +47,16 @@ def reject_mistakes(schedule: "Schedule", stored: "Schedule | None" = None) -> N
     known = set(_iter_mistakes(stored)) if stored else set()
     if new := [text for text in _iter_mistakes(schedule) if text not in known]:
         raise ValueError(" ".join(new))
+
+
+def reject_padded_name(name: str, rows: "QuerySet[Schedule]") -> None:
+    """Raise ValueError if a new name begins or ends with whitespace, which no list shows."""
+    if name != name.strip() and not rows.filter(name=name).exists():
+        text = _(
+            "The name of a schedule can't be blank, or begin or end with whitespace, as "
+            "%(name)r does."
+        )
+        raise ValueError(text % {"name": name})
 
 
 def _iter_mistakes(schedule: "Schedule") -> Iterator[str]:

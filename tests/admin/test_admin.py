@@ -252,6 +252,7 @@ def test_missing_column_shows_database_error_page(admin_client, caplog):
 def test_no_form_loads_related_table(admin_client):
     """No form has a select widget that lists the rows of another table."""
     job = JobFactory(failed=True)
+    JobFactory(schedule="s")
     make_worker()
     Queue.objects.pause("mail")
     schedule = create_schedule()

@@ -3,13 +3,14 @@
 import pytest
 from django.contrib.admin.models import LogEntry
 
-from django_leasequeue.models import Job, StackRequest
+from django_leasequeue.models import Job, Schedule, StackRequest
 from django_leasequeue.states import Status
 from tests.browser import markup_rows
 from tests.browser.custom_admin_site import ROOT
 from tests.browser.pages import get_linked_paths
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
+from tests.support.scheduling import create_schedule
 
 ADMIN = "/admin/"
 use_custom_admin_site = pytest.mark.urls("tests.browser.custom_admin_site")
@@ -57,6 +58,23 @@ def test_only_dangerous_confirmations_are_red(visitor):
         colours[action] = button.value_of_css_property("background-color")
     assert colours["retry"] == colours["resume"] != colours["remove"]
     assert colours["start_over"] == colours["remove"]
+
+
+def test_schedule_is_run_and_paused_from_its_page(visitor):
+    """The Enter key must still save the form, although these buttons come first."""
+    schedule = create_schedule()
+    visitor.open(f"/admin/leasequeue/schedule/{schedule.pk}/change/")
+    for action, message in (
+        ("run_now", "was dispatched"),
+        ("pause", "1 schedule paused"),
+    ):
+        visitor.click(f"button[value={action}]")
+        eventually(lambda message=message: message in visitor.text())
+        visitor.assert_no_errors(action)
+    assert visitor.all("button[value=resume]")
+    visitor.all("#id_limit")[0].send_keys("5\n")
+    eventually(lambda: "was changed successfully" in visitor.text())
+    assert (Job.objects.count(), Schedule.objects.get().limit) == (1, 5)
 
 
 @use_custom_admin_site

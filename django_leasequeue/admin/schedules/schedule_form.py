@@ -25,8 +25,8 @@ from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.arguments import add_names
 from django_leasequeue.schedules.declarations import get_definition_digest
-from django_leasequeue.schedules.times import CRON, expand_cron_shortcut
-from django_leasequeue.schedules.warnings import reject_mistakes
+from django_leasequeue.schedules.times import CRON, expand_cron_shortcut, get_time_zone
+from django_leasequeue.schedules.warnings import reject_mistakes, reject_padded_name
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import get_manual_tasks
@@ -219,10 +219,14 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             data["options"]["timeout"] = None  # JSON can't store infinity.
         values = {name: data[name] for name in EDITABLE_FIELDS if name in data}
         schedule: Any = Schedule(**values)
+        reject_padded_name(
+            schedule.name, Schedule.objects.using(router.db_for_write(Schedule))
+        )
         Recurrence(
             kind=schedule.kind,
             text=schedule.expression,
-            tz=schedule.tz if schedule.kind == CRON else None,
+            # An interval doesn't use its time zone, but the table of its next ticks does.
+            tz=get_time_zone(schedule.tz).key,
             starts=schedule.starts_at,
             ends=schedule.ends_at,
             **{name: getattr(schedule, name) for name in _RECURRENCE_FIELDS},

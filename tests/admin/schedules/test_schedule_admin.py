@@ -7,14 +7,16 @@ from html import unescape
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
+from django.core.management import CommandError, call_command
 
-from django_leasequeue import cron, every
+from django_leasequeue import Dedup, cron, every
 from django_leasequeue.admin import base
 from django_leasequeue.admin.schedules.schedule_form import ScheduleForm
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.utils.time_formats import format_local_time
+from tests.admin.action_requests import grant_permissions
 from tests.admin.pages import field_text, page, page_queries
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
@@ -468,6 +470,113 @@ def test_last_jobs_are_linked(admin_client):
     assert {linked_job.pk for linked_job in rows} == {job.pk, manual_job.pk}
     assert format_local_time(nth_tick(schedule, 1)) in html
     assert len(page_queries(admin_client, SCHEDULES)) < 8
+
+
+@pytest.mark.server
+def test_recent_jobs_mix_manual_runs_and_ticks(admin_client):
+    schedule = create_schedule()
+    jobs = [
+        JobFactory(schedule="s", tick=nth_tick(schedule, n) if n % 3 == 0 else None)
+        for n in range(1, 20)
+    ]
+    JobFactory(schedule="other")
+    html = page(admin_client, schedule_url(schedule))
+    listed = re.findall(r'/job/(\d+)/change/"', html)
+    assert listed == [str(job.pk) for job in reversed(jobs[-10:])]
+
+
+@pytest.mark.server
+@pytest.mark.parametrize(
+    ("options", "has_run", "message", "history_length"),
+    [
+        ({"ttl": 3600}, True, "has finished, but still holds its dedup id.", 1),
+        ({"until": "removed"}, True, "has finished, but still holds its dedup id.", 1),
+        ({"ttl": 3600}, False, "has not finished.", 1),
+        ({"replace": True}, False, "holds the dedup id, and takes over this run.", 2),
+    ],
+)
+def test_run_now_says_why_it_added_no_job(
+    admin_client, options, has_run, message, history_length
+):
+    schedule = create_schedule(every(hours=1, args=[1, 2], dedup=Dedup("d", **options)))
+    run_action(admin_client, "run_now", schedule)
+    if has_run:
+        run_jobs()
+    html = run_action(admin_client, "run_now", schedule)
+    assert f"“s”: Job {Job.objects.get().pk} {message}" in html
+    assert LogEntry.objects.count() == history_length
+
+
+def get_buttons(html):
+    return re.findall(r'form="leasequeue-actions" name="action" value="(\w+)"', html)
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("origin", ["admin", "code"])
+def test_buttons_act_and_return_to_the_page(admin_client, settings, origin):
+    settings.USE_THOUSAND_SEPARATOR = True
+    create_schedule(name="other")
+    url = schedule_url(create_schedule(origin=origin, id=12345))
+    html = page(admin_client, url)
+    for action, buttons in (
+        ("pause", ["run_now", "resume"]),
+        ("run_now", ["run_now", "resume"]),
+        ("resume", ["run_now", "pause"]),
+    ):
+        form = re.search(r'<form id="leasequeue-actions".*?</form>', html)[0]
+        data = dict(re.findall(r'name="(\w+)"(?: value="(.*?)")?', form))
+        response = admin_client.post(SCHEDULES, data | {"action": action}, follow=True)
+        assert response.redirect_chain == [(url, 302)]
+        html = response.content.decode()
+        assert get_buttons(html) == buttons
+    assert Job.objects.get().schedule == "s"
+    assert [entry.object_id for entry in LogEntry.objects.all()] == ["12345"] * 3
+    assert get_buttons(page(admin_client, f"{SCHEDULES}add/")) == []
+
+
+@pytest.mark.parametrize(
+    ("permission", "buttons"),
+    [
+        ("view_schedule", []),
+        ("pause_schedule", ["pause"]),
+        ("run_schedule", ["run_now"]),
+    ],
+)
+def test_buttons_need_their_permissions(client, user, permission, buttons):
+    grant_permissions(user, permission)
+    assert get_buttons(page(client, schedule_url(create_schedule()))) == buttons
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("name", [" ", "s ", " s", "s\N{NO-BREAK SPACE}"])
+def test_new_name_with_outer_whitespace_is_refused(admin_client, name):
+    schedule, why = create_schedule(), "begin or end with whitespace"
+    assert why in form_errors(add_schedule(admin_client, name=name))
+    response = admin_client.post(schedule_url(schedule), schedule_form_data(name=name))
+    assert why in form_errors(response.content.decode())
+    with pytest.raises(ValueError, match=why):
+        Schedule.objects.put(name, "tests.tasks.fail", every(hours=1))
+    with pytest.raises(CommandError, match=why):
+        call_command(
+            "jobs", "schedules", "put", name, "--task=tests.tasks.fail", "--every=1h"
+        )
+    assert Schedule.objects.get().name == "s"
+
+
+@pytest.mark.server
+def test_stored_name_may_keep_its_whitespace(admin_client):
+    url = schedule_url(create_schedule(name="s "))
+    assert admin_client.post(url, schedule_form_data(name="s ")).status_code == 302
+    Schedule.objects.put("s ", "tests.tasks.fail", every(hours=1))
+    assert Schedule.objects.get().task == "tests.tasks.fail"
+
+
+@pytest.mark.server
+def test_interval_needs_a_known_time_zone(admin_client):
+    interval = {"kind": "every", "expression": "60"}
+    html = add_schedule(admin_client, **interval, tz="Mars/Base")
+    assert "is not a known time zone" in form_errors(html)
+    assert not form_errors(add_schedule(admin_client, **interval))
 
 
 def test_invalid_rows_render_with_markup_escaped(admin_client):
