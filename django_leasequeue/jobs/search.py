@@ -27,6 +27,8 @@ SEARCHED_NAME_COLUMNS = ("task", "group", "dedup_id", "released_dedup_id")
 SEARCH_BATCH_SIZE = 2_000
 _ARGUMENT_SEARCH_PATTERN = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
 _NAME_AND_VALUE_PATTERN = re.compile(r"([^\s:=]+)=(.+)", re.DOTALL)
+# A line of the JSON on a job's page.
+_JSON_MEMBER_PATTERN = re.compile(r'"([^"]+)":\s*(.+?),?', re.DOTALL)
 
 
 class JobSearch:
@@ -40,6 +42,7 @@ class JobSearch:
     separately, through other indexes.
 
     "order_id=42", as the admin lists an argument, is both a text and "args.order_id:42".
+    So is '"order_id": 42', as a job's page shows it.
     `parts` holds the searches to run, and a job that any of them finds is a match.
     """
 
@@ -58,6 +61,13 @@ class JobSearch:
             value = typed_json.loads(self.term)
             self._term_json_values.add(_to_json(typed_json.strip_types(value)))
             substrings.add(_to_json(value))
+        if member := _JSON_MEMBER_PATTERN.fullmatch(text.strip()):
+            with contextlib.suppress(ValueError, RecursionError):
+                stored = _to_json(
+                    typed_json.loads(f"{{{member[0].removesuffix(',')}}}")
+                )
+                # Include what follows the value, or 42 would match 420.
+                substrings |= {stored[1:], f"{stored[1:-1]},"}
         # Don't search the arguments of tasks that redact them. Skip tasks that this
         # process doesn't know as well, since they might redact theirs.
         hidden_tasks = (
@@ -77,7 +87,8 @@ class JobSearch:
         if "\0" in text:
             self.condition = Q(pk__in=[])
         self.parts = [self]
-        if in_arguments and (pair := _NAME_AND_VALUE_PATTERN.fullmatch(text.strip())):
+        pair = member or _NAME_AND_VALUE_PATTERN.fullmatch(text.strip())
+        if in_arguments and pair:
             by_argument = JobSearch(f"args.{pair[1]}:{pair[2]}", in_arguments=True)
             self.parts = [by_argument, self]
 

@@ -203,8 +203,9 @@ def _find_exact_match_ids(
     ids = set()
     # int() alone would read a search term such as "2024_01" as the job id 202401, so
     # check isdecimal() first.
-    if term.isdecimal() and 0 < int(term) <= MAX_JOB_ID:
-        ids.add(int(term))
+    number = term.removeprefix("#")
+    if number.isdecimal() and 0 < int(number) <= MAX_JOB_ID:
+        ids.add(int(number))
     # Also filter by queue, so that the unique index on (queue, dedup id) can be used.
     with_dedup_id = jobs.filter(
         queue__in=get_queue_names(jobs), dedup_id__in={text, term}

@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from decimal import Decimal
+from html import unescape
 
 import pytest
 from django.contrib.auth.models import Permission
@@ -15,6 +16,7 @@ from django_leasequeue.models import Job
 from tests.admin.action_requests import hidden_fields, request_action
 from tests.admin.pages import (
     JOBS,
+    get_job_page,
     limit_search_to_one_batch,
     listed_ids,
     page,
@@ -25,6 +27,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 from tests.support.typed_values import ID, Color
+from tests.tasks import add
 
 
 @contextmanager
@@ -44,6 +47,54 @@ def test_search_matches_arguments(admin_client):
         assert list(search_results(admin_client, term)) == [job], term
     for term in ("10018", "Zoe", '{"order": 10017}'):
         assert list(search_results(admin_client, term)) == [], term
+
+
+@pytest.mark.server
+@pytest.mark.parametrize(
+    ("value", "printed", "other"),
+    [
+        (42, "42", 420),
+        ("Zoë, a=1", '"Zoë, a=1"', "Zoe"),
+        (None, "null", 0),
+        (Decimal("1.5"), 'Decimal("1.5")', Decimal("1.55")),
+    ],
+)
+def test_search_matches_a_line_of_a_jobs_page(admin_client, value, printed, other):
+    def create_jobs(value):
+        return [
+            JobFactory(args=[value, 1]),
+            JobFactory(args=[], kwargs={"a": value, "b": 1}),
+            JobFactory(args=[1, {"a": value}]),
+            JobFactory(args=[1, [{"a": value, "b": 1}]]),
+        ]
+
+    jobs, line = create_jobs(value), f'"a": {printed}'
+    create_jobs(other), JobFactory(args=[1, value])
+    assert line in unescape(get_job_page(admin_client, jobs[0]))
+    for term in (line, f"  {line},"):
+        assert list(search_results(admin_client, term)) == jobs[::-1], term
+    with redact_argument(add.options):
+        assert list(search_results(admin_client, line)) == []
+
+
+def test_line_of_a_jobs_page_needs_the_permission_for_arguments(client, user):
+    JobFactory(args=[42, {"a": 42}])
+    assert list(search_results(client, '"a": 42')) == []
+
+
+@pytest.mark.parametrize(
+    "term", ['"a": ,', '"a": [', '"a": 1, "b"', '"a b": 1', '"\\": 1', "#"]
+)
+def test_incomplete_term_finds_nothing(admin_client, term):
+    JobFactory()
+    assert list(search_results(admin_client, term)) == []
+
+
+@pytest.mark.server
+def test_search_matches_an_id_with_a_number_sign(admin_client):
+    job = JobFactory()
+    namesake, _other = JobFactory(group=f"#{job.pk}"), JobFactory(group=f"{job.pk}")
+    assert list(search_results(admin_client, f" #{job.pk} ")) == [namesake, job]
 
 
 def test_search_stops_at_time_limit(admin_client, monkeypatch):
