@@ -1,9 +1,10 @@
 """Export metrics in the Prometheus text format. Requires the "prometheus" extra.
 
-All values come from the database, so every web process returns the same metrics.
+All values come from the database, so web processes with the same code return the same metrics.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -16,13 +17,15 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from django_leasequeue import db
+from django_leasequeue.db import routing
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.limit_usage import read_limits
 from django_leasequeue.monitoring.problems import old_snapshots
 from django_leasequeue.monitoring.runs import run_counts
-from django_leasequeue.monitoring.runs.run_stats import BUCKET_BOUNDS
+from django_leasequeue.monitoring.runs.run_stats import BUCKET_BOUNDS, RunStats
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.queues.thread_usage import sum_thread_usage
+from django_leasequeue.tasks import registry as task_registry
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Maps each QueueFigures field to the name and help text of its per-queue gauge.
@@ -76,7 +79,7 @@ class _QueueCollector(Collector):
         yield from _collect_queue_metrics(
             self._database_alias, live_workers, {queue for queue, _ in totals}
         )
-        yield from _collect_run_metrics(totals)
+        yield from _collect_run_metrics(_add_idle_tasks(totals, self._database_alias))
         yield from _collect_schedule_metrics(self._database_alias)
         yield from _collect_limit_metrics(self._database_alias)
         yield _build_gauge(
@@ -147,6 +150,22 @@ def _collect_usage_metrics(
             yield GaugeMetricFamily(f"leasequeue_{name}", help_text)
         else:
             yield _build_gauge(name, help_text, getattr(usage, name, 0))
+
+
+def _add_idle_tasks(
+    totals: run_counts.StatsByQueueAndTask, using: str
+) -> run_counts.StatsByQueueAndTask:
+    """Add zeros for the tasks that haven't run, since rate() misses a series' first value."""
+    with suppress(Exception):  # The system checks report a module that fails to import.
+        task_registry.autodiscover()
+    idle = {
+        (queue, task.name)
+        for task in map(task_registry.get, task_registry.get_task_names())
+        for queue in (task.queue, *(rule.queue for rule in task.schedule))
+        if queue and not routing.get_other_database(queue, using)
+    } - totals.keys()
+    room = max(0, run_counts.MAX_QUEUE_TASK_PAIRS - len(totals))
+    return dict.fromkeys(sorted(idle)[:room], RunStats()) | totals
 
 
 def _collect_run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:

@@ -10,7 +10,7 @@ from django.db import OperationalError
 from django.test import RequestFactory
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_leasequeue import Rate
+from django_leasequeue import Rate, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, LimitKey, Schedule
 from django_leasequeue.monitoring import prometheus
@@ -20,7 +20,7 @@ from tests.support import documents
 from tests.support.databases.server_programs import find_promtool
 from tests.support.factories import JobFactory, make_worker
 from tests.support.helpers import failing_statements
-from tests.support.job_rows import claim
+from tests.support.job_rows import claim, temporary_task
 from tests.support.processes import ROOT
 from tests.support.scheduling import create_schedule
 from tests.tasks import add
@@ -73,6 +73,51 @@ def test_metric_values(text):
     }
     assert {key: samples[key] for key in expected} == expected
     assert samples["oldest_ready_seconds", "default"] > 0
+
+
+def scrape_failures():
+    return {
+        (sample.labels["queue"], sample.labels["task"]): sample.value
+        for family in text_string_to_metric_families(scrape().content.decode())
+        for sample in family.samples
+        if sample.labels.get("outcome") == "failed"
+    }
+
+
+def report_failure(*pair):
+    stats = run_counts.RunStats()
+    stats.record_run("failed", 3, 2)
+    run_counts.RunCountReport("default", {pair: stats}).save()
+
+
+@pytest.mark.server
+def test_task_has_zeros_before_its_first_run():
+    def scrape_new_task():
+        found = scrape_failures().items()
+        return {queue: n for (queue, task), n in found if task in ("new", "old")}
+
+    rules = [every(hours=1), every(days=1, name="daily", queue="night")]
+    options = {"name": "new", "aliases": ["old"], "queue": "mail", "schedule": rules}
+    with temporary_task(lambda: None, **options):
+        assert scrape_new_task() == {"mail": 0, "night": 0}
+        report_failure("night", "new")
+        assert scrape_new_task() == {"mail": 0, "night": 1}
+
+
+def test_zeros_stay_within_the_limit_on_labels(monkeypatch):
+    monkeypatch.setattr(run_counts, "MAX_QUEUE_TASK_PAIRS", 2)
+    report_failure("z", "gone")
+    assert sorted(scrape_failures().values()) == [0, 1]
+
+
+def test_no_zeros_for_the_queues_of_another_database(monkeypatch):
+    monkeypatch.setattr(prometheus.routing, "get_other_database", lambda *args: "other")
+    assert scrape_failures() == {}
+
+
+def test_broken_task_module_does_not_fail_the_scrape(monkeypatch):
+    monkeypatch.setattr(prometheus.task_registry, "autodiscover", lambda: 1 / 0)
+    assert scrape_failures()["default", add.name] == 0
 
 
 def test_response_format_follows_accept_header():
