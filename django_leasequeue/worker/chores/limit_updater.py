@@ -24,7 +24,7 @@ from django_leasequeue.worker.options import WorkerOptions
 GRACE_SECONDS = 300.0
 # The pause between two passes lasts at least this many seconds, and this many times as
 # long as it took to list the tasks of the blocked jobs.
-_PAUSE_SECONDS, _READ_DURATION_FACTOR = 10.0, 100
+_PAUSE_SECONDS, _READ_DURATION_FACTOR = 10.0, 20
 _BLOCKED_JOBS = (
     Q(blocked=Blocked.AWAITS_SLOT),
     Q(blocked=Blocked.AWAITS_TURN_IN_LINE, limits__isnull=False),
