@@ -102,8 +102,10 @@ def test_limit_update_succeeds_although_a_job_starts_meanwhile(settings, place):
         assert len(claim(1)) == 1
         pause.resume()
         command.result()
-    assert Job.objects.running().get().limits is None
-    assert len(claim()) == 1
+    # The claim has applied the new rate to its own job, which has used the only start.
+    limits = [{"key": "queue:default", "limit": 1, "per": 3600}]
+    assert [job.limits for job in Job.objects.all()] == [limits] * 4
+    assert claim() == []
 
 
 def test_limit_update_uses_arguments_that_were_replaced_meanwhile():

@@ -8,6 +8,7 @@ from django.db import transaction
 from django_leasequeue import Concurrency, dispatched_by
 from django_leasequeue.db import expressions
 from django_leasequeue.jobs.actions import cancel
+from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Released, Succeeded
@@ -55,7 +56,9 @@ def test_cancel_request_for_requeued_job_records_cancelled():
     """The job was running when cancel() read it, but is pending again."""
     job = JobFactory()
     with transaction.atomic():
-        cancel._request_cancel(Job.objects.all(), False, set(), {job.pk})
+        cancel._request_cancel(
+            JobSelection(Job.objects.all(), Job.objects.all()), False, set(), {job.pk}
+        )
     assert get_events(job) == [{"kind": "cancelled"}]
 
 
