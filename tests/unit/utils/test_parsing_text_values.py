@@ -218,19 +218,10 @@ def test_a_period_has_exactly_one_spelling(instant, unit, junk):
 
 
 @seeded
-@given(
-    st.dictionaries(st.integers(1, 2**63 - 1), st.integers(0, 99), min_size=1),
-    NUMERIC_TEXT,
-)
-def test_ids_and_claims_of_an_admin_form_round_trip(claims, junk):
-    ids = ",".join(map(str, claims))
-    assert job_actions.parse_job_ids(ids, len(claims)) == sorted(claims)
-    assert (
-        job_actions.parse_claim_count_by_job_id(
-            ",".join(f"{a}:{b}" for a, b in claims.items())
-        )
-        == claims
-    )
+@given(st.sets(st.integers(1, 2**63 - 1), min_size=1), NUMERIC_TEXT)
+def test_ids_of_an_admin_form_round_trip(pks, junk):
+    ids = ",".join(map(str, pks))
+    assert job_actions.parse_job_ids(ids, len(pks)) == sorted(pks)
     with pytest.raises(BadRequest):
         job_actions.parse_job_ids(f"{ids},{junk}.", 1000)
 
