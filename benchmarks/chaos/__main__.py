@@ -35,7 +35,9 @@ from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
 
 def main():
     """Run the fault-injection test and return the exit code."""
-    parser = create_parser("chaos", __doc__, db="sqlite", seconds=60, seed=RANDOM_SEED)
+    parser = create_parser(
+        "chaos", __doc__, db="sqlite", seconds=60, seed=RANDOM_SEED, beside=None
+    )
     parser.add_argument("--preload", action="store_true", help="pass it to runjobs")
     options = parser.parse_args()
     with (
@@ -59,7 +61,7 @@ def _run(options, db_settings, server, directory):
     connection.close()  # The faults would break it.
     with contextlib.ExitStack() as stack:
         workers = stress.start_workers(
-            stack, [db_settings] * 3, directory, preload=options.preload
+            stack, [db_settings] * 3, directory, options.beside, preload=options.preload
         )
         dispatchers = [
             stress.start_dispatcher(

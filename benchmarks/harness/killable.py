@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from benchmarks.harness.database import environment
+from benchmarks.harness.versions import import_path
 from benchmarks.harness.workers import start_process
 from django_leasequeue import clock
 from tests.support.databases.proxy import Proxy
@@ -32,21 +33,30 @@ FORK_SERVER_LOG_LINE = re.compile(r"in the fork server, process (\d+)\.")
 
 
 class Worker:
-    """A supervisor with two children, with its own process group and database proxy."""
+    """A supervisor with two children, with its own process group and database proxy.
+
+    `version` is a directory with another version of the package. A change of `settings` or
+    `version` applies from the next start.
+    """
 
     def __init__(
-        self, number, db_settings, directory, settings=SETTINGS, preload=False
+        self,
+        number,
+        db_settings,
+        directory,
+        settings=SETTINGS,
+        preload=False,
+        version=None,
     ):
         self.number, self.preload = number, preload
+        self.settings, self.version = settings, version
         self.proxy, direct = None, db_settings
         if "PORT" in db_settings:
             self.proxy = Proxy(db_settings["HOST"], int(db_settings["PORT"]))
             db_settings = {**db_settings, "PORT": str(self.proxy.port)}
-        extra_env = {
-            "BENCHMARK_SETTINGS": settings,
-            "BENCHMARK_DIRECT": json.dumps(direct),
-        }
-        self._environment = environment(db_settings, **extra_env)
+        self._environment = environment(
+            db_settings, BENCHMARK_DIRECT=json.dumps(direct)
+        )
         self._log = directory / f"worker-{number}.log"
         self._process_groups = []
         # The time at which to restart the killed worker, or None while it is running.
@@ -57,11 +67,19 @@ class Worker:
         command = ["django", "runjobs", "--processes=2", "--threads=4"]
         if self.preload:
             command.append("--preload")
+        variables = self._environment | {"BENCHMARK_SETTINGS": self.settings}
+        if self.version:
+            variables |= import_path(self.version)
         with self._log.open("ab") as log:
             self._log_offset = log.tell()
-            self.process = start_process(command, self._environment, log)
+            self.process = start_process(command, variables, log)
         self._process_groups.append(self.process.pid)
         self.restart_at = None
+
+    def replace(self):
+        """Start a new supervisor while the old one shuts down, as a rolling deploy does."""
+        self.process.terminate()
+        self.start()
 
     @property
     def handles_signals(self):

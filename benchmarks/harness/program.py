@@ -18,6 +18,7 @@ _COMMON_OPTIONS: dict[str, dict[str, Any]] = {
     "turns": {"type": int, "help": "repetitions of each measure (%(default)s)"},
     "only": {"help": "only measures whose name matches this regex"},
     "seed": {"type": int, "help": "repeat the random choices of an earlier run"},
+    "beside": {"help": "a commit or checkout whose package every second worker runs"},
 }
 
 

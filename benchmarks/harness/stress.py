@@ -7,20 +7,29 @@ import time
 
 from benchmarks.harness.database import ROOT, environment
 from benchmarks.harness.killable import Worker
+from benchmarks.harness.versions import copy_package
 from django_leasequeue import clock
 
 # Seconds to wait for all jobs to finish after the last fault, and for a worker to stop.
 DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
 
 
-def start_workers(stack, databases, directory, **options):
-    """Return a running Worker for each DATABASES entry. The ExitStack kills them."""
-    return [
-        stack.enter_context(
-            contextlib.closing(Worker(number, db_settings, directory, **options))
-        )
-        for number, db_settings in enumerate(databases)
-    ]
+def start_workers(stack, databases, directory, beside=None, **options):
+    """Return a running Worker for each DATABASES entry. The ExitStack kills them.
+
+    Every second worker runs the package of `beside`, which is a commit or a checkout.
+    """
+    other_version = None
+    if beside:
+        other_version = directory / "other-version"
+        other_version.mkdir()
+        copy_package(beside, other_version)
+    workers = []
+    for number, db_settings in enumerate(databases):
+        version = other_version if number % 2 else None
+        worker = Worker(number, db_settings, directory, version=version, **options)
+        workers.append(stack.enter_context(contextlib.closing(worker)))
+    return workers
 
 
 def start_dispatcher(stack, module, db_settings, directory, seed, *arguments):

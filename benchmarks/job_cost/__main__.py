@@ -51,8 +51,8 @@ from benchmarks.harness.database import (
     temporary_database_and_server,
 )
 from benchmarks.harness.program import create_parser, run_program
+from benchmarks.harness.versions import THIS_VERSION, copy_package, import_path
 from benchmarks.job_cost.kinds import KINDS
-from benchmarks.job_cost.versions import THIS_VERSION, copy_package, import_path
 
 COLUMNS = ("jobs/s", "worker CPU, µs", "context switches", "server CPU, µs")
 # If this function does nothing, a job inherits the previous job's session. See apps.py.

@@ -1,4 +1,4 @@
-"""Lets a benchmark run another version of the package, for its --against option."""
+"""Lets a benchmark run another version of the package, for --against and --beside."""
 
 import os
 import subprocess
