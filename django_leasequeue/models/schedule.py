@@ -229,7 +229,8 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
     ) -> list[Dispatch]:
         """Dispatch an extra job for each of these schedules now, even for paused ones.
 
-        `args` and `kwargs` each replace the schedule's own, for this job only. `by`
+        `args` or `kwargs` sets the parameters that it fills, for this job only, and keeps
+        the schedule's other arguments. If you pass both, they replace all arguments. `by`
         names who requested the run, and is stored in the job's `meta["run_by"]`.
 
         If a schedule's previous job hasn't finished, that job is returned instead of a

@@ -19,6 +19,14 @@ if TYPE_CHECKING:
 _PREFIX = "names:"
 
 
+def get_names(schedule: Schedule) -> str | None:
+    """Return the names that a schedule has stored, in the form that apply_names() takes."""
+    for entry in schedule.former:
+        if entry.startswith(_PREFIX):
+            return str(entry.removeprefix(_PREFIX))
+    return None
+
+
 def get_arguments(
     schedule: Schedule, args: Any = None, kwargs: Any = None, task: str | None = None
 ) -> tuple[Any, Any]:
@@ -29,12 +37,9 @@ def get_arguments(
     """
     own_args = schedule.args if args is None else []
     own_kwargs = schedule.kwargs if kwargs is None else {}
-    for entry in schedule.former:
-        if entry.startswith(_PREFIX) and (
-            found := registry.find(task or schedule.task)
-        ):
-            names = entry.removeprefix(_PREFIX)
-            own_args, own_kwargs = apply_names(found, own_args, own_kwargs, names)
+    names = get_names(schedule)
+    if names and (found := registry.find(task or schedule.task)):
+        own_args, own_kwargs = apply_names(found, own_args, own_kwargs, names)
     return own_args if args is None else args, own_kwargs if kwargs is None else kwargs
 
 

@@ -169,7 +169,7 @@ def test_run_now_accepts_argument_overrides():
         queryset.run_now(),
     )
     with pytest.raises(TypeError, match="don't fit"):
-        queryset.run_now(args=[1, 2])
+        queryset.run_now(args=[1, 2, 3])
     assert [ran.job.result for ran in run_jobs()] == [7, 13, 3]
 
 
