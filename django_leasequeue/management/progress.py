@@ -2,7 +2,7 @@
 
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from django_leasequeue.management.job_selection import CommandContext
@@ -10,30 +10,36 @@ from django_leasequeue.management.job_selection import CommandContext
 JOBS_PER_PROGRESS_REPORT = 10_000
 
 
-@contextmanager
-def track_progress(
-    context: CommandContext, total: int
-) -> Iterator[Callable[[int], None]]:
-    """Yield a function to call with the size of each finished batch.
+class Progress:
+    """Counts the jobs that a command has handled, and knows whether it should stop."""
 
-    After SIGINT or SIGTERM, the function raises KeyboardInterrupt, so that the caller
-    knows exactly which jobs were changed. A second signal raises it at once.
+    def __init__(self, context: CommandContext, total: int) -> None:
+        self._context, self._total = context, total
+        self.done = 0
+        self.is_interrupted = False
+
+    def advance(self, count: int) -> None:
+        """Count the jobs of a finished batch."""
+        self.done += count
+        if self.done < self._total and self.done % JOBS_PER_PROGRESS_REPORT < count:
+            self._context.print_progress(
+                f"Handled {self.done:,} of {self._total:,} jobs."
+            )
+
+
+@contextmanager
+def track_progress(context: CommandContext, total: int) -> Iterator[Progress]:
+    """Yield a Progress, whose `is_interrupted` is set by SIGINT and SIGTERM.
+
+    The caller then leaves the block when it is safe to, and gets KeyboardInterrupt unless
+    it has handled all jobs. A second signal raises that at once.
     """
-    done, is_interrupted = 0, False
+    progress = Progress(context, total)
 
     def interrupt(*_: object) -> None:
-        nonlocal is_interrupted
-        if is_interrupted:
+        if progress.is_interrupted:
             raise KeyboardInterrupt
-        is_interrupted = True
-
-    def advance(count: int) -> None:
-        nonlocal done
-        done += count
-        if done < total and is_interrupted:
-            raise KeyboardInterrupt
-        if done < total and done % JOBS_PER_PROGRESS_REPORT < count:
-            context.print_progress(f"Handled {done:,} of {total:,} jobs.")
+        progress.is_interrupted = True
 
     with ExitStack() as stack:
         is_main_thread = threading.current_thread() is threading.main_thread()
@@ -42,7 +48,11 @@ def track_progress(
             if signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
                 stack.callback(signal.signal, number, signal.signal(number, interrupt))
         try:
-            yield advance
+            yield progress
+            if progress.is_interrupted and progress.done < total:
+                raise KeyboardInterrupt
         except BaseException:
-            context.stderr.write_text(f"Stopped after {done:,} of {total:,} jobs.")
+            context.stderr.write_text(
+                f"Stopped after {progress.done:,} of {total:,} jobs."
+            )
             raise

@@ -8,11 +8,13 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
+from django_leasequeue import chain
 from django_leasequeue.jobs.rows import batching
 from django_leasequeue.management import job_selection, progress
 from django_leasequeue.management.job_selection import CommandContext
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
+from tests.support.workflows import dispatch, finish, spec, states
 
 pytestmark = [pytest.mark.server, pytest.mark.django_db]
 
@@ -74,6 +76,12 @@ def test_limit_counts_only_the_jobs_with_the_error(capsys):
     assert json.loads(capsys.readouterr().out)["removed"] == [j.pk for j in jobs[2::2]]
 
 
+def test_resume_of_a_group_obeys_the_limit():
+    jobs = JobFactory.create_batch(3, failed=True, group="g")
+    run("resume", "--group=g", "--limit=2")
+    assert states(*jobs) == ["failed", "pending", "pending"]
+
+
 @ACTIONS
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_after_the_batch(
@@ -85,9 +93,30 @@ def test_signal_stops_after_the_batch(
     with pytest.raises(CommandError, match="Interrupted") as raised:
         run(*command)
     output = capsys.readouterr()
-    assert output.out == f"{message}: 6 jobs.\n"
-    assert output.err == "Stopped after 6 of 9 jobs.\n"
+    assert output.out == f"{message}: 4 jobs.\n"
+    assert output.err == "Stopped after 4 of 9 jobs.\n"
     assert (raised.value.returncode, signal.getsignal(number)) == (1, handler)
+
+
+def test_interrupted_resume_finishes_the_workflows_that_it_has_begun(
+    at_first_report, capsys
+):
+    workflows = [chain(spec(), spec(), spec()) for _ in range(7)]
+    # The failed jobs have the lowest ids, so they are retried before any follower.
+    jobs = dispatch(*(job for stage in zip(*workflows, strict=True) for job in stage))
+    finish("failed", *jobs[:7])
+    at_first_report(lambda: signal.raise_signal(signal.SIGINT))
+    with pytest.raises(CommandError, match="Interrupted"):
+        run("resume")
+    followers = ["waiting"] * 4 + ["cancelled"] * 3
+    assert states(*jobs) == ["pending"] * 4 + ["failed"] * 3 + followers * 2
+    assert capsys.readouterr() == (
+        "Resumed: 12 jobs.\n",
+        "Stopped after 12 of 21 jobs.\n",
+    )
+    at_first_report(lambda: None)
+    run("resume")
+    assert states(*jobs) == ["pending"] * 7 + ["waiting"] * 14
 
 
 def test_second_signal_stops_at_once(at_first_report):
