@@ -8,6 +8,7 @@ only changes what the user has seen. `action_descriptions` defines the individua
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -16,7 +17,7 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest
-from django.db import DatabaseError, connections, router
+from django.db import DatabaseError, Error, connections, router, transaction
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import TemplateResponse
@@ -54,7 +55,10 @@ from django_leasequeue.admin.base import (
 from django_leasequeue.admin.errors.cause_descriptions import describe_selected_causes
 from django_leasequeue.admin.job_list.job_list import START_ID_VAR
 from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
+from django_leasequeue.exceptions import EndRun
+from django_leasequeue.extensions import will_commit
 from django_leasequeue.jobs.actions import retry
+from django_leasequeue.jobs.actions.change import describe_change_error
 from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
 from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.shown_states import (
@@ -293,6 +297,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, job: AnnotatedJob
     ) -> list[dict[str, Any]]:
         """Return the label and URL of each button on a job's page."""
+        can_retry = job.status in FINAL and not _would_be_cancelled_again(job)
         return [
             {
                 "label": job_action.label,
@@ -301,6 +306,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             }
             for job_action in self.verbs
             if job.status in job_action.allowed_statuses
+            and (can_retry or not job_action.retries_jobs)
             and job_action.is_applicable_to_job(job)
             and self._has_action_permission(request, job_action)
         ]
@@ -510,9 +516,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
         match it or `error_filter` are skipped. `options` are passed to the action's
         method. Return the job ids grouped by outcome, such as "cancelled".
         """
+        alias = router.db_for_write(Job)
+        if job_action is CANCEL_ACTION and will_commit(alias):
+            # A running job is only asked to stop after the commit, so the result isn't
+            # known before. Messages that are added then still reach the response.
+            arguments = request, job_action, ids, form, matching, error_filter
+            transaction.on_commit(partial(self._run_action, *arguments), using=alias)
+            return {}
         results: JobIdsByOutcome = {}
         rescheduled: list[Job] = []
-        alias = router.db_for_write(Job)
         options |= {} if form is None else form.changes
         shown = parse_shown_states(request)
         table = Job.objects.using(alias)
@@ -556,6 +568,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
                     raise
                 logger.exception("Not all jobs could be changed (%s).", job_action.name)
                 results["refused"] = dict.fromkeys(chain(batch, *id_batches[index:]))
+                break
+            except (Exception, EndRun) as error:
+                if job_action is not MODIFY_ACTION or isinstance(error, Error):
+                    raise
+                # A job's expiry or arguments may have changed since the form was validated.
+                self.message_user(request, describe_change_error(error), messages.ERROR)
+                results["invalid"] = dict.fromkeys(chain(batch, *id_batches[index:]))
                 break
             batch_results |= skipped
             if job_action.retries_jobs:
@@ -666,6 +685,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
                     else messages.WARNING
                 )
                 self.message_user(request, text, level)
+
+
+def _would_be_cancelled_again(job: AnnotatedJob) -> bool:
+    """Return whether a predecessor that is unsuccessful or missing would cancel a retry."""
+    states = followers.get_awaited_job_states(get_job_table(), {job.pk: job.claims})
+    return states[job.pk].must_cancel_dependent_job
 
 
 def _get_suspended_jobs_warning(jobs: Iterable[Any]) -> str:

@@ -4,6 +4,7 @@ import pytest
 
 from django_leasequeue import Group, chain
 from django_leasequeue.admin import JobAdmin
+from django_leasequeue.models import Job
 from tests.admin.action_requests import (
     confirm_action,
     hidden_fields,
@@ -39,6 +40,39 @@ def test_deleting_a_failed_job_ends_its_workflow(admin_client):
     assert warning in page(admin_client, f"{JOBS}{failed.pk}/remove/")
     confirm_action(admin_client, request_action(admin_client, "remove", failed))
     assert not has_resume_button(admin_client, last)
+
+
+def has_retry_buttons(client, job):
+    """Return whether a job's page has the buttons "Retry" and "Start over"."""
+    html = get_job_page(client, job)
+    return [f"{JOBS}{job.pk}/{name}/" in html for name in ("retry", "start_over")]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_follower_that_would_be_cancelled_again_has_no_retry_button(
+    admin_client, is_deleted
+):
+    failed, follower = dispatch(*chain(spec(), spec()))
+    finish("failed", failed)
+    if is_deleted:
+        select(failed).remove()
+    assert has_retry_buttons(admin_client, follower) == [False, False]
+    follower.retry()
+    Job.objects.start_after_groups()
+    assert states(follower) == ["cancelled"]
+
+
+@pytest.mark.parametrize(
+    ("status", "buttons"), [("failed", [True, False]), ("succeeded", [False, True])]
+)
+def test_follower_that_has_run_can_be_retried_without_its_predecessor(
+    admin_client, status, buttons
+):
+    first, follower = dispatch(*chain(spec(), spec()))
+    finish("succeeded", first)
+    finish(status, follower)
+    assert select(first).remove().removed
+    assert has_retry_buttons(admin_client, follower) == buttons
 
 
 @pytest.mark.parametrize("deleted", ["succeeded", "failed"])

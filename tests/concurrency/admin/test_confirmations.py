@@ -1,13 +1,13 @@
 """Tests that every confirmation acts only on the state that it showed."""
 
-from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
 from django.contrib.admin.models import LogEntry
-from django.db import connection, transaction
+from django.db import connection, connections
 
-from django_leasequeue import chain
+from django_leasequeue import Dedup, chain
 from django_leasequeue.admin import JobAdmin
 from django_leasequeue.admin.actions.action_descriptions import JobAction
 from django_leasequeue.admin.workflows import job_resume
@@ -19,7 +19,13 @@ from tests.admin.action_requests import hidden_fields, job_statuses, request_act
 from tests.admin.pages import JOBS, page
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused
-from tests.support.job_rows import claim, isolation, row, settle_with_retry
+from tests.support.job_rows import (
+    claim,
+    isolation,
+    row,
+    settle_with_retry,
+    temporary_task,
+)
 from tests.support.workflows import dispatch, finish, select, spec, states
 
 STALE = "no longer as the confirmation showed"
@@ -127,29 +133,74 @@ def test_job_that_changes_during_the_request_is_skipped(
 
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_job_that_is_retried_just_before_its_termination_is_skipped(
-    admin_client, is_atomic
+    admin_client, is_atomic, monkeypatch
 ):
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", is_atomic)
     job = JobFactory(leased=True)
     url, form = open_form(admin_client, "cancel", [job], "page")
-
-    def confirm():
-        with transaction.atomic() if is_atomic else nullcontext():
-            return submit(admin_client, url, form | {"terminate": "on"})
-
+    confirm = partial(submit, admin_client, url, form | {"terminate": "on"})
     with paused(cancel, "_request_cancel") as pause, in_thread(confirm) as request:
         pause.wait()
         changed = retry_and_return(job)
         pause.resume()
     assert row(job) == changed
-    # In a transaction, the request is written after the view has answered.
-    assert is_atomic or STALE in request.result()
+    assert STALE in request.result()
+    assert "asked to stop" not in request.result()
+    assert logged_ids() == set()
+
+
+def test_cancel_in_an_atomic_request_is_carried_out_and_reported(
+    admin_client, monkeypatch
+):
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
+    pending, running = JobFactory(), JobFactory(leased=True)
+    url, form = open_form(admin_client, "cancel", [pending, running])
+    html = admin_client.post(url, form, follow=True).text
+    assert "1 job was cancelled." in html and "1 running job was asked to stop." in html
+    assert row(pending)["status"] == "cancelled" and row(running)["cancel_requested_at"]
+    assert logged_ids() == {pending.pk, running.pk}
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "shop", "error"),
+    [
+        ({"run_at": "2099-01-01T08:00"}, {"expires": 60}, 1, "could never start"),
+        ({"kwargs": '{"day": 2}'}, {}, 2, "KeyError: (2, 2)"),
+    ],
+    ids=["expiry", "arguments"],
+)
+def test_change_that_a_duplicate_makes_invalid_is_refused(
+    admin_client, data, options, shop, error
+):
+    keys = {(1, 1): "a", (1, 2): "a", (2, 1): "a"}
+    with temporary_task(
+        lambda shop, day: None,
+        name="report",
+        dedup=Dedup("report", replace=True),
+        concurrency=lambda shop, day: keys[shop, day],
+    ) as task:
+        job, _ = task.dispatch(1, 1)
+        url, form = open_form(admin_client, "modify", [job])
+        confirm = partial(submit, admin_client, url, form | data)
+        with paused(JobAction, "apply") as pause, in_thread(confirm) as request:
+            pause.wait()
+            task.using(**options).dispatch(shop, 1)
+            changed = row(job)
+            pause.resume()
+    assert row(job) == changed
+    assert error in request.result()
+    assert (
+        f"may not have been changed because of that error: {job.pk}."
+        in request.result()
+    )
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="Has only one writer")
 @every_confirmation
 def test_transaction_of_the_request_does_not_hide_a_change(
-    admin_client, action, state, data
+    admin_client, action, state, data, monkeypatch
 ):
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
     job = JobFactory(**{state: True})
     url, form = open_form(admin_client, action, [job])
     call = (job_resume, "resume") if action == "resume" else (JobAction, "apply")
@@ -157,7 +208,7 @@ def test_transaction_of_the_request_does_not_hide_a_change(
     level = "repeatable read" if connection.vendor == "mysql" else "read committed"
 
     def confirm():
-        with isolation(level, read_past_snapshot=True), transaction.atomic():
+        with isolation(level, read_past_snapshot=True):
             return submit(admin_client, url, form | data)
 
     with paused(*call) as pause, in_thread(confirm) as request:
@@ -165,8 +216,8 @@ def test_transaction_of_the_request_does_not_hide_a_change(
         changed = retry_and_return(job)
         pause.resume()
     assert row(job) == changed
-    # A snapshot may show the job as it was, and a running job is only written after it.
-    assert "1 job was not" in request.result() or data.get("terminate")
+    # A snapshot may show the job as it was, so the reason varies.
+    assert "1 job was not" in request.result()
 
 
 @pytest.mark.parametrize("action", ["remove", "run", "modify"])
