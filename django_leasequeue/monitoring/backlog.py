@@ -81,7 +81,7 @@ def read_backlog(
     weights, sample_accuracy = sample_pending_ids(jobs.db, queues)
     is_exact = sample_accuracy == "exact"
     states = [
-        When(get_filter_for_pending_state(state), then=Value(state))
+        When(get_filter_for_pending_state(state, jobs.db), then=Value(state))
         for state in PendingState.values
     ]
     pending = db.filter_by_ids(jobs.order_by(), weights, status=Status.PENDING)

@@ -177,7 +177,7 @@ class PendingStateFilter(admin.SimpleListFilter):
             return queryset
         if state not in (*PendingState.values, ALL_BLOCKED):
             raise IncorrectLookupParameters(f"{state!r} is not a valid state.")
-        return queryset.filter(get_filter_for_pending_state(state))
+        return queryset.filter(get_filter_for_pending_state(state, queryset.db))
 
 
 class FinishedAtFilter(admin.SimpleListFilter):

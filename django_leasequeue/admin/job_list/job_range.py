@@ -372,7 +372,7 @@ def _find_pending_job_ids(
     jobs_in_state = (
         jobs
         if filters.state is None
-        else jobs.filter(get_filter_for_pending_state(filters.state))
+        else jobs.filter(get_filter_for_pending_state(filters.state, jobs.db))
     )
     names = []
     if filters.state not in (PendingState.BLOCKED, ALL_BLOCKED):

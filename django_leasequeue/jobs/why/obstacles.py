@@ -146,8 +146,11 @@ def is_retrying(job: JobWithCurrentWait, now: datetime) -> bool:
     return get_pending_state(job, now, ()) is PendingState.RETRYING
 
 
-def get_filter_for_pending_state(state: str) -> Q:
-    """Return a filter for the jobs in the given state, which may be ALL_BLOCKED."""
+def get_filter_for_pending_state(state: str, using: str | None) -> Q:
+    """Return a filter for the jobs in the given state, which may be ALL_BLOCKED.
+
+    See has_paused_key() for `using`.
+    """
     pending = Q(status=Status.PENDING)
     is_due = Q(run_at__lte=db.DatabaseNow())
     if state in (PendingState.BLOCKED, ALL_BLOCKED):
@@ -156,7 +159,7 @@ def get_filter_for_pending_state(state: str) -> Q:
         if state == ALL_BLOCKED:
             return blocked
         return blocked & ~(
-            Q(blocked__in=NO_DEPENDENCY_STATES) & is_due & has_paused_key()
+            Q(blocked__in=NO_DEPENDENCY_STATES) & is_due & has_paused_key(using)
         )
     not_blocked = Q(blocked__in=NOT_BLOCKED_STATES)
     if state in (PendingState.READY, PendingState.PAUSED):
@@ -164,9 +167,9 @@ def get_filter_for_pending_state(state: str) -> Q:
         queues = apps.get_model("leasequeue", "Queue").objects.paused()
         paused = in_paused_queues(queues)
         if state == PendingState.READY:
-            return pending & not_blocked & is_due & ~paused & ~has_paused_key()
+            return pending & not_blocked & is_due & ~paused & ~has_paused_key(using)
         due = pending & Q(blocked__in=NO_DEPENDENCY_STATES) & is_due
-        return due & ((not_blocked & paused) | has_paused_key())
+        return due & ((not_blocked & paused) | has_paused_key(using))
     wait_kind = current_wait_expression("kind")
     if state in (PendingState.SLEEPING, PendingState.AWAITS_SIGNAL):
         kind = StepKind.SLEEP if state == PendingState.SLEEPING else StepKind.SIGNAL

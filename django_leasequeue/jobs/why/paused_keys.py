@@ -6,11 +6,22 @@ unblocked if no worker has tried to claim it yet.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from django.apps import apps
-from django.db.models import Exists, OuterRef, Q, QuerySet, Value
+from django.db.models import (
+    Case,
+    Exists,
+    F,
+    OuterRef,
+    Q,
+    QuerySet,
+    TextField,
+    Value,
+    When,
+)
 from django.db.models.functions import Concat, Length, Replace
 from django.db.models.lookups import LessThan
 
@@ -73,11 +84,12 @@ def find_paused_keys(rows: QuerySet[Job], jobs: Collection[Job]) -> dict[int, st
     }
 
 
-def has_paused_key() -> Q:
+def has_paused_key(using: str | None) -> Q:
     """Return a filter for the jobs whose task or key is paused.
 
-    A rate or a further concurrency key counts once the job waits in its line. Until a job
-    is blocked, its `limits` are searched as text, which misses a key that JSON escapes.
+    Until a claim has blocked a job, its `limits` are searched as text. SQL can't escape a
+    key as JSON does, so such keys are read from the database `using` first. A worker,
+    whose claims have met the jobs, passes None to save that query.
     """
     # A subquery is evaluated in the database of the queryset that it filters.
     paused, lines, entries = (
@@ -86,8 +98,16 @@ def has_paused_key() -> Q:
     )
     paused = paused.filter(IS_PAUSED)
     paused_lines = lines.filter(key__in=paused.values("key")).values("pk")
+    keys = paused.using(using).values_list("pk", "key") if using else ()
+    escaped = [
+        When(pk=pk, then=Value(text))
+        for pk, key in keys
+        if (text := json.dumps(key)[1:-1]) != key
+    ]
+    stored_key = Case(*escaped, default=F("key"), output_field=TextField())
     # Only REPLACE() is case-sensitive everywhere: MySQL's INSTR() and SQLite's LIKE aren't.
-    limits, entry = OuterRef("limits"), Concat(Value('"key":"'), "key", Value('"'))
+    limits = OuterRef("limits")
+    entry = Concat(Value('"key":"'), stored_key, Value('"'), output_field=TextField())
     in_limits = paused.filter(LessThan(Length(Replace(limits, entry)), Length(limits)))
     condition = (
         Q(task__in=paused.values("task"))

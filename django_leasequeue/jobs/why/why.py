@@ -546,7 +546,7 @@ def _explain_rate_backlog(diagnostics: JobDiagnostics) -> list[Cause]:
     since = max([diagnostics.now, *filter(None, ends)])
     # Paused jobs let this one pass, unless it shares their pause.
     may_pass = not key_pauses and getattr(diagnostics.job, "has_limit_keys", True)
-    passed = has_paused_key() if may_pass else Q()
+    passed = has_paused_key(diagnostics.rows.db) if may_pass else Q()
     data = backlog.estimate_start(
         diagnostics.rows, diagnostics.job, since, diagnostics.limits, passed
     )

@@ -125,7 +125,7 @@ def count_retrying_jobs(
     No index tells retries from other jobs that aren't due, so about `limit` are examined.
     """
     ids, is_complete = _read_jobs_not_due(jobs, limit, None, paused_queues)
-    is_retrying = get_filter_for_pending_state(PendingState.RETRYING)
+    is_retrying = get_filter_for_pending_state(PendingState.RETRYING, jobs.db)
     found = db.force_primary_key(db.filter_by_ids(jobs, ids))
     found = found.filter(db.prevent_index_use(is_retrying, using=jobs.db))
     return found.count() if ids else 0, not is_complete

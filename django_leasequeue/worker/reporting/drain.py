@@ -203,7 +203,7 @@ def format_outcome_counts(counts: Counter[str]) -> str:
 def count_due_jobs(options: WorkerOptions) -> int:
     """Return the number of due jobs in the unpaused queues that the worker serves."""
     jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
-        get_filter_for_pending_state(PendingState.READY)
+        get_filter_for_pending_state(PendingState.READY, using=None)
     )
     return jobs.filter(selected_queues_filter(options.selection)).count()
 
@@ -213,8 +213,8 @@ def describe_pending_jobs(options: WorkerOptions) -> str:
     selected = selected_queues_filter(options.selection)
     paused = selected & in_paused_queues(Queue.objects.paused())
     active = selected & ~paused
-    ready = get_filter_for_pending_state(PendingState.READY)
-    is_paused = get_filter_for_pending_state(PendingState.PAUSED)
+    ready = get_filter_for_pending_state(PendingState.READY, using=None)
+    is_paused = get_filter_for_pending_state(PendingState.PAUSED, using=None)
     later = get_not_due_filter()
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     counts = pending.aggregate(

@@ -17,7 +17,7 @@ from django_leasequeue.jobs.why.obstacles import (
 from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.reporting.drain import describe_pending_jobs
-from tests.admin.pages import JOBS, page
+from tests.admin.pages import JOBS, listed_ids, page
 from tests.database.jobs.why.test_obstacles import WORKER_OPTIONS
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim, temporary_task
@@ -54,7 +54,11 @@ def kinds(job):
 
 def get_states(job):
     jobs = Job.objects.filter(pk=job.pk)
-    return [s for s in PendingState if jobs.filter(get_filter_for_pending_state(s))]
+    return [
+        state
+        for state in PendingState
+        if jobs.filter(get_filter_for_pending_state(state, jobs.db))
+    ]
 
 
 @pytest.mark.parametrize("pause", PAUSES)
@@ -89,6 +93,16 @@ def test_pause_of_a_rate_matches_only_its_key(key):
     job, other = dispatch(rate=Rate(key, 1, per=HOUR)), dispatch(rate=RATE)
     LimitKey.objects.pause("k")
     assert (get_states(job), get_states(other)) == (["ready"], ["paused"])
+
+
+@pytest.mark.parametrize("key", ["Zoë", 'the "best"', "a\\b", "東京:🙂"])
+def test_pause_of_a_rate_matches_a_key_that_json_escapes(key, admin_client, capsys):
+    job, other = (dispatch(rate=Rate(k, 1, per=HOUR)) for k in (key, f"{key}é"))
+    LimitKey.objects.pause(key)
+    assert (get_states(job), get_states(other)) == (["paused"], ["ready"])
+    assert listed_ids(admin_client, "?state=ready") == [other.pk]
+    call_command("jobs", "list", "--state=paused", "--json")
+    assert [row["id"] for row in json.loads(capsys.readouterr().out)] == [job.pk]
 
 
 def test_suggested_command_resumes_the_key():

@@ -31,6 +31,8 @@ def test_reads_are_bounded():
         analyze(using, Step)
         with capture_query_plans(using) as statements:
             assert [cause.kind for cause in job.why()] == ["takes_turns", "sleeping"]
-            assert jobs.filter(get_filter_for_pending_state("sleeping"), pk=sleeper.pk)
+            assert jobs.filter(
+                get_filter_for_pending_state("sleeping", None), pk=sleeper.pk
+            )
     for statement in statements:
         assert statement.rows_read < 200, statement
