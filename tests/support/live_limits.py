@@ -49,10 +49,16 @@ def update_limits(options=None):
     options = options or make_options(started_at=clock.now() + 1)
     updater = LimitUpdater(options, WORKER)
     updater.record_claim(ClaimResult([], None), has_keys=True)
+    run_pass(updater)
+    return updater
+
+
+def run_pass(updater):
+    """Run the chore as if its pause had ended, until it pauses again."""
+    updater.run_in(0)
     while updater.seconds_until_due == 0:
         updater.run()
         assert not updater.is_failing
-    return updater
 
 
 def finish(jobs):

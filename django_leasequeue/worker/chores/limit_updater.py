@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
 from django.db.models import Q, QuerySet, TextField
 from django.db.models.functions import Cast
@@ -35,7 +36,8 @@ class LimitUpdater(Chore):
     """Goes through the blocked jobs, a step at a time between claims.
 
     It sends no query until jobs have limits. It then makes one pass, and another whenever
-    a claim has met outdated limits or a pass has had to leave some.
+    a claim has met outdated limits, a worker with other limits has left, or a pass has
+    had to leave some jobs.
     """
 
     def __init__(self, options: WorkerOptions, worker: str) -> None:
@@ -45,21 +47,27 @@ class LimitUpdater(Chore):
         self._digest = deploys.get_project_digest()
         self._steps: Iterator[None] | None = None
         self._has_seen_limits = self._has_news = self._has_left_jobs = False
-        self.is_needed = lambda: self._has_news or self._has_left_jobs or self._steps
+        # The `queues` and `exclude` of each live worker that declares other limits.
+        self._rivals: dict[str, tuple[Any, Any]] = {}
+        self.is_needed = lambda: self._has_seen_limits
         if not options.drain:
             self.postpone_until(options.chores_due_at)
 
     def record_claim(self, claim: ClaimResult, has_keys: bool) -> None:
         """Note what a claim has found, and whether any concurrency keys are in use."""
-        if not self._has_seen_limits and (has_keys or claim.has_waiting_lines):
+        is_first = not self._has_seen_limits and (has_keys or claim.has_waiting_lines)
+        if is_first or claim.found_outdated_limits:
             self._has_seen_limits = self._has_news = True
-        self._has_news |= claim.found_outdated_limits
         is_due = claim.seconds_until_due is not None and claim.seconds_until_due <= 0
         if self._options.drain and self._has_news and not is_due:
             self.run_in(0)
 
     def _do_step(self) -> None:
         if self._steps is None:
+            self._read_rivals()
+            if not (self._has_news or self._has_left_jobs):
+                self.run_in(_PAUSE_SECONDS)
+                return
             self._steps = self._make_pass()
             self._has_news = self._has_left_jobs = False
         if next(self._steps, True):
@@ -92,27 +100,34 @@ class LimitUpdater(Chore):
             .filter(queue=queue, context__contains='"limits":{"code":"')
             .exclude(context__contains=get_code_digest(task, queue))
         )
-        if not outdated.exists():
+        if self._has_rival(queue) or not outdated.exists():
             return
-        if self._do_workers_agree(queue):
-            grace = min(clock.now() - self._options.started_at, GRACE_SECONDS)
-            old_enough = outdated.filter(created_at__lt=db.DatabaseNow(-grace))
-            for ids in sorted_id_batches(old_enough.values_list("pk", flat=True)):
-                db.update_in_bulk_or_one_by_one(
-                    db.filter_by_ids(outdated, ids).order_by("pk"),
-                    partial(deploys.replace_limits, self._rows, task),
-                )
-                yield
+        grace = min(clock.now() - self._options.started_at, GRACE_SECONDS)
+        old_enough = outdated.filter(created_at__lt=db.DatabaseNow(-grace))
+        for ids in sorted_id_batches(old_enough.values_list("pk", flat=True)):
+            self._read_rivals()
+            if self._has_rival(queue):
+                return
+            db.update_in_bulk_or_one_by_one(
+                db.filter_by_ids(outdated, ids).order_by("pk"),
+                partial(deploys.replace_limits, self._rows, task),
+            )
+            yield
         self._has_left_jobs |= outdated.exists()
 
-    def _do_workers_agree(self, queue: str) -> bool:
-        """Return whether all live workers of the queue declare the same limits as this one."""
+    def _read_rivals(self) -> None:
         others = (
             Worker.objects.using(self._rows.db).live().exclude(name=self._worker_name)
         )
-        rows = others.values_list("queues", "exclude", "versions")
-        return all(
-            isinstance(versions, dict) and versions.get("limits") == self._digest
-            for queues, exclude, versions in rows
-            if worker_serves_queue(queues, exclude, queue)
-        )
+        rows = others.values_list("name", "queues", "exclude", "versions")
+        rivals = {
+            name: (queues, exclude)
+            for name, queues, exclude, versions in rows
+            if not isinstance(versions, dict) or versions.get("limits") != self._digest
+        }
+        # A rival may have blocked jobs that no claim will meet until their old limit allows.
+        self._has_news |= bool(self._rivals.keys() - rivals.keys())
+        self._rivals = rivals
+
+    def _has_rival(self, queue: str) -> bool:
+        return any(worker_serves_queue(*each, queue) for each in self._rivals.values())

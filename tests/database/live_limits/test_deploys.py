@@ -19,7 +19,14 @@ from django_leasequeue.outcomes import Failed, Snoozed
 from django_leasequeue.worker.chores.limit_updater import GRACE_SECONDS, LimitUpdater
 from tests.support.factories import make_worker
 from tests.support.job_rows import WORKER, count_statements, ids, temporary_task
-from tests.support.live_limits import HOUR, claim_once, dispatch, start, update_limits
+from tests.support.live_limits import (
+    HOUR,
+    claim_once,
+    dispatch,
+    run_pass,
+    start,
+    update_limits,
+)
 from tests.support.workers import options as make_options
 
 pytestmark = pytest.mark.server
@@ -308,10 +315,10 @@ def test_worker_leaves_jobs_that_may_come_from_newer_code_for_a_while(code, cloc
     with code("rate", 3):
         options = make_options(started_at=worker_clock.now() - HOUR)
         assert len(start()) == 1
-        assert update_limits(options).is_needed()
+        updater = update_limits(options)
         assert start() == []
         clock.move(GRACE_SECONDS + 1)
-        assert not update_limits(options).is_needed()
+        run_pass(updater)
         assert len(start()) == 2
 
 
@@ -321,9 +328,41 @@ def test_job_of_an_old_dispatcher_causes_another_pass(code):
     with code("rate", 1) as task:
         dispatch(3, task)
     with code("rate", 3):
-        assert not updater.is_needed()
-        updater.record_claim(claim_once(), has_keys=False)
-        assert updater.is_needed()
+        claim = claim_once()
+        updater.record_claim(claim, has_keys=False)
+        assert len(claim.jobs + start()) == 1
+        Job.objects.update(created_at=DatabaseNow(-HOUR))
+        run_pass(updater)
+        assert len(start()) == 2
+
+
+@each_kind
+def test_jobs_that_an_old_worker_blocks_after_a_pass_are_raised_when_it_leaves(
+    code, kind
+):
+    old_worker = make_worker(name="old")
+    with code(kind, 3):
+        updater = update_limits()
+    with code(kind, 1) as task:
+        dispatch(3, task)
+        assert len(start()) == 1
+    Job.objects.update(created_at=DatabaseNow(-HOUR))
+    with code(kind, 3):
+        run_pass(updater)
+        assert start() == []
+        old_worker.delete()
+        run_pass(updater)
+        assert len(start()) == 2
+
+
+def test_updater_reads_only_the_workers_until_something_changes(code):
+    make_worker(name="old")
+    with code("rate", 1) as task:
+        dispatch(3, task)
+        start()
+    with code("rate", 3):
+        updater = update_limits()
+        assert count_statements(run_pass, updater)[1] == 1
 
 
 def test_updater_sends_no_query_without_limits():
