@@ -13,7 +13,11 @@ from django.db.models import QuerySet
 
 from django_leasequeue.concurrency import get_queue_limit_key
 from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
-from django_leasequeue.live_limits.periods import find_known_periods
+from django_leasequeue.live_limits.periods import (
+    can_produce,
+    find_known_periods,
+    get_declared_limits,
+)
 from django_leasequeue.queues.queue_selection import get_declared_queues
 from django_leasequeue.tasks import registry
 
@@ -41,15 +45,20 @@ def _get_advice(key: str, task: str) -> str:
         return f"Write a task's full name, such as '{TASK_KEY_PREFIX}shop.tasks.send'."
     if key != key.strip():
         return f"Without the outer blanks, it is {key.strip()!r}."
+    if quoted := re.fullmatch(r"[\"'“‘`](.+)[\"'”’`]", key):
+        return f"Without the quotes, it is {quoted[1]!r}."
     if match := re.search(r"\{[\w.]*\}|\*", key):
         return (
             f"Write one value in place of {match[0]}. For all jobs of a task, write "
             f"{TASK_KEY_PREFIX}NAME."
         )
-    if registry.find(key):
-        return f"To name the task, write {TASK_KEY_PREFIX + key!r}."
+    if registry.find(name := re.sub(r"(?i)^tasks?:", "", key)):
+        return f"To name the task, write {TASK_KEY_PREFIX + name!r}."
     if key in map(get_queue_limit_key, get_declared_queues()):
         return (
             "Pause the queue itself, or give it a CONCURRENCY or RATE in the settings."
         )
+    for limit in get_declared_limits():
+        if can_produce(limit.key.lower(), key.lower()):
+            return f"Keys are case-sensitive, and the code has {limit.key!r}."
     return ""

@@ -6,7 +6,7 @@ A limit is named by its period, which is None for the concurrency key.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 from math import isclose
 from string import Formatter
@@ -19,7 +19,6 @@ from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.concurrency import (
     Limit,
     get_job_limits,
-    get_queue_limit_key,
     limits_to_column_values,
     slots,
 )
@@ -27,7 +26,6 @@ from django_leasequeue.concurrency.limit_keys import limit_keys_queryset
 from django_leasequeue.conf import conf, get_raw_queue_settings
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.options import TaskOptions
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -81,8 +79,16 @@ def match_period(
 
 def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     """Return the periods that tasks, settings and recent jobs give to a key."""
+    declared = {
+        each.per for each in get_declared_limits() if can_produce(each.key, key)
+    }
+    return declared | find_used_periods(rows, key)
+
+
+def find_used_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
+    """Return the periods that waiting, running and recent jobs give to a key."""
     lines = slots.waiting_lines_queryset(rows).filter(key=key)
-    periods = {*lines.values_list("per", flat=True), *_iter_declared_periods(key)}
+    periods = {*lines.values_list("per", flat=True)}
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     waiting = db.force_index(waiting, db.AWAITS_SLOT_INDEX_NAME)
     if slots.slots_queryset(rows).filter(key=key).exists() or waiting.exists():
@@ -96,29 +102,25 @@ def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     }
 
 
-def _get_tasks() -> list[TaskOptions]:
+def get_declared_limits() -> list[Limit]:
+    """Return the limits in the tasks and the settings. Their keys are templates."""
     # A module that can't be imported must not keep an operator from changing a limit.
     with suppress(Exception):
         registry.autodiscover()
-    return [registry.get(name) for name in registry.get_task_names()]
+    limits = [
+        limit._replace(key=limit.key.replace("{", "{{").replace("}", "}}"))
+        for queue in get_raw_queue_settings()
+        for limit in conf.limits(queue)
+    ]
+    for task in map(registry.get, registry.get_task_names()):
+        # A task's function may give the same key another limit.
+        if not task.computed_limit_options:
+            limits += map(Limit.from_option, task.concurrency_keys)
+            limits += map(Limit.from_option, task.rates)
+    return limits
 
 
-def _iter_declared_periods(key: str) -> Iterator[float | None]:
-    """Yield the period of each limit in a task or a setting that can have this key."""
-    for queue in get_raw_queue_settings():
-        if key == get_queue_limit_key(queue):
-            yield from (rate.per for rate in conf.rates(queue))
-            yield from [None] if conf.concurrency(queue) else []
-    for task in _get_tasks():
-        if task.computed_limit_options:
-            continue  # Its function may give the same key another limit.
-        keys, rates = task.concurrency_keys, task.rates
-        for limit in [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]:
-            if _can_produce(limit.key, key):
-                yield limit.per
-
-
-def _can_produce(template: str, key: str) -> bool:
+def can_produce(template: str, key: str) -> bool:
     """Return whether a task's key, such as "tenant:{id}", can be formatted to `key`.
 
     A template without fixed text matches no key.

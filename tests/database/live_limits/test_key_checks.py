@@ -23,6 +23,11 @@ MISTAKES = {
     "seller:7\n": "it is 'seller:7'",
     "task:add": f"Did you mean 'task:{add.name}'?",
     f"task:{add.name} ": f"Did you mean 'task:{add.name}'?",
+    f"Task:{add.name}": f"write 'task:{add.name}'",
+    f"tasks:{add.name}": f"write 'task:{add.name}'",
+    "Seller:7": "case-sensitive, and the code has 'seller:{seller_id}'",
+    '"seller:7"': "it is 'seller:7'",
+    "“seller:7”": "it is 'seller:7'",
     "task:*": "a task's full name",
     "queue:default": "Pause the queue itself",
 }
@@ -53,7 +58,9 @@ def test_mistyped_key_is_refused_unless_a_job_has_it(key, advice):
     assert limits.reset(key)
 
 
-@pytest.mark.parametrize("key", ["seller:7", "seller:A & B", "api:*", "undeclared"])
+@pytest.mark.parametrize(
+    "key", ["seller:7", "seller:A & B", "api:*", "undeclared", "sellers:7"]
+)
 def test_real_key_is_paused_before_its_first_job(key):
     assert limits.pause(key)
     dispatch(concurrency=key)

@@ -11,7 +11,7 @@ from django_leasequeue import Rate
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, LimitKey
 from tests.support.factories import JobFactory, make_worker
-from tests.support.job_rows import claim
+from tests.support.job_rows import claim, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
@@ -123,6 +123,16 @@ def test_unknown_key_gets_a_warning(limits):
         assert "Check the spelling" in limits(*arguments.split()).err
     with pytest.raises(CommandError, match=f"write 'task:{add.name}'"):
         limits("--pause", add.name)
+
+
+def test_value_that_no_job_has_gets_a_warning_although_it_fits_a_template(limits):
+    def sync(seller_id): ...
+
+    with temporary_task(sync, concurrency=["seller:{seller_id}", "all"]) as task:
+        assert limits("--pause=all").err == ""
+        task.dispatch(1)
+        assert limits("--pause=seller:1").err == ""
+        assert "Check the spelling" in limits("--pause=seller:1,2").err
 
 
 def test_live_worker_of_an_earlier_release_gets_a_warning(limits):
