@@ -45,8 +45,24 @@ def read_redactions(
     }
 
 
+def redact_stored_messages(rows: QuerySet[Job], tasks: Mapping[int, str]) -> None:
+    """Remove the hidden arguments from the errors and events of some locked jobs for good.
+
+    Call this before replacing their arguments, since nothing would know the old values.
+    """
+    redactions = read_redactions(rows, tasks)
+    jobs = db.filter_by_ids(rows, redactions).only("errors", "events")
+    for job in jobs if redactions else ():
+        stored = job.errors, job.events
+        redact_messages(job, redactions[job.pk])
+        if (job.errors, job.events) != stored:
+            db.filter_by_ids(rows, [job.pk]).update(
+                errors=job.errors, events=job.events
+            )
+
+
 def redact_messages(job: Job, redaction: Redaction | None) -> None:
-    """Remove the hidden arguments from a job's errors and events. Don't save it afterwards."""
+    """Remove the hidden arguments from the errors and events of a job instance."""
     if redaction is None:
         return
     redact = redaction.redact_text

@@ -123,7 +123,7 @@ def run(context: CommandContext) -> str | None:
             job, outcome = task.dispatch(
                 Job.objects.using(context.database), args, kwargs, options
             )
-    except (UnknownTask, DispatchRefused, TypeError) as error:
+    except (UnknownTask, DispatchRefused, TypeError, ValueError) as error:
         raise usage_error(format_error(error)) from None
     if outcome is DispatchOutcome.ADDED:
         message = f"Job {job.pk} was dispatched to the queue {job.queue!r}."

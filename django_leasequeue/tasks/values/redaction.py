@@ -401,6 +401,16 @@ _OUTDATED_REASON = gettext_lazy(
 )
 
 
+def reject_placeholder(args: list[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise ValueError if an argument was copied from a page or a command that hides it."""
+    for value in [*args, *kwargs.values()]:
+        if isinstance(value, str) and value == REDACTED_PLACEHOLDER:
+            raise ValueError(
+                f'"{value}" only stands for a value that isn\'t shown. Give the value itself. '
+                "To keep a stored value, give only the other arguments, by name."
+            )
+
+
 def hide_defaults(
     signature: inspect.Signature, redaction: Redaction | None
 ) -> inspect.Signature:
