@@ -83,7 +83,7 @@ def test_admin_with_unfold_and_djangoql():
 def check(tmp_path, worker_process):
     """Return a function that appends lines to the settings and returns the output of `check`."""
 
-    def run(lines):
+    def run(lines, exit_code=0):
         text = f"from tests.other_apps.settings import *\n{lines}"
         (tmp_path / "changed.py").write_text(text)
         environment = {
@@ -93,14 +93,14 @@ def check(tmp_path, worker_process):
             "LEASEQUEUE_TEST_FOLDER": str(tmp_path / "cache"),
         }
         process = worker_process("--tag=leasequeue", command="check", env=environment)
-        assert process.wait() == 0
+        assert process.wait() == exit_code
         return process.output
 
     return run
 
 
 def test_e302_names_the_cacheops_entries_to_change(check):
-    output = check('CACHEOPS["leasequeue.job"] = CACHEOPS["*.*"]')
+    output = check('CACHEOPS["leasequeue.job"] = CACHEOPS["*.*"]', exit_code=1)
     assert "leasequeue.E302" in output
     assert "in CACHEOPS: 'leasequeue.job': None." in output
 
