@@ -9,6 +9,7 @@ from argparse import (
     Namespace,
 )
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -203,6 +204,7 @@ def validate_queue_name_argument(text: str) -> str:
 
 def parse_limit_argument(text: str) -> int:
     """Parse a --limit value. The upper bound keeps it within the range of every database."""
-    if not (text.isdecimal() and 1 <= int(text) <= 10**9):
-        raise ArgumentTypeError("must be at least 1 and at most 1,000,000,000")
-    return int(text)
+    with suppress(ValueError):
+        if 1 <= (limit := parsing.parse_whole_number(text)) <= 10**9:
+            return limit
+    raise ArgumentTypeError("must be at least 1 and at most 1,000,000,000")

@@ -58,5 +58,6 @@ def test_copied_placeholder_is_refused(admin_client):
             with pytest.raises(ValueError, match=advice):
                 change(kwargs={"token": "[hidden]"})
         data = {"token": uuid4(), "arg-user": "7", "arg-token": '"[hidden]"'}
-        assert advice in admin_client.post(f"{JOBS}dispatch/?task=sign_in", data).text
+        response = admin_client.post(f"{JOBS}dispatch/?task=sign_in", data)
+        assert "This hidden value is not valid" in response.text
     assert Job.objects.get().args == [1, SECRET]

@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_leasequeue.live_limits.changes import resolve_key
+from django_leasequeue.live_limits.key_checks import is_known_task
 from django_leasequeue.management.arguments import (
     parse_duration_argument,
     parse_limit_argument,
@@ -154,6 +155,8 @@ def _pause(
         else f"you run: manage.py jobs limits {shlex.join(undo)}"
     )
     start = f"Paused {key!r}" if changed else f"{key!r} was already paused"
+    if not changed and until is not None:
+        end += ". To shorten the pause, resume the key first."
     return changed, f"{start}. None of its jobs will start until {end}"
 
 
@@ -169,6 +172,8 @@ def _override(
         for row in overrides
     )
     start = f"{key!r} is {'now' if changed else 'already'} limited to {values}."
+    if is_known_task(context.jobs, next(iter(resolve_key(key).values()))):
+        return changed, f"{start} The jobs' own limits still apply."
     return changed, f"{start} {limit_advice.OVERRIDE_NOTICE}"
 
 

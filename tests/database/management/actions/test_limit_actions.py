@@ -68,7 +68,8 @@ def test_pause_and_resume(limits):
         paused_until__gt=DatabaseNow(600), paused_until__lte=DatabaseNow(900)
     )
     assert (row.paused_by, row.reason, err) == (getpass.getuser(), "429", "")
-    assert "already paused" in limits("--pause=api", "--until=1m").out
+    out = limits("--pause=api", "--until=1m").out
+    assert re.search("already paused.*To shorten the pause, resume", out)
     assert limits("--resume=api").out == "Resumed 'api'.\n"
     assert json.loads(limits("--resume=api", "--json").out) == {
         "key": "api",
@@ -88,6 +89,8 @@ def test_override_states_its_consequences_and_reset_ends_it(limits):
     assert "no such override" in limits("--reset=api", "--per=1d").out
     assert limits("--reset=api").out == "Reset 'api'.\n"
     assert not LimitKey.objects.overridden().exists()
+    out = limits("--override", f"task:{add.name}", "2").out
+    assert out.endswith("2 at once. The jobs' own limits still apply.\n")
 
 
 @pytest.mark.parametrize(

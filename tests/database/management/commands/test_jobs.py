@@ -586,6 +586,26 @@ def test_unparsable_change_option(jobs, word, message):
     assert message in jobs("change", 7, word).err
 
 
+def test_change_says_why_it_has_nothing_to_do(jobs):
+    job = JobFactory(failed=True)
+    assert "pass --to-queue" in jobs("change", job.pk, "--queue=mail", "--yes").err
+    output = jobs("change", "--error=ValueError", "--priority=1", "--yes")
+    assert "retry them first" in output.err
+
+
+def test_misspelt_filter_is_reported_with_json_too(jobs):
+    output = jobs("cancel", "--task=tests.tasks.ad", "--json", "--yes")
+    assert output.json["cancelled"] == []
+    assert "tests.tasks.add" in output.err
+
+
+def test_limit_may_be_grouped_as_commands_print_it(jobs):
+    job = JobFactory()
+    assert [row["id"] for row in jobs("list", "--limit=1,000", "--json").json] == [
+        job.pk
+    ]
+
+
 def test_change_warns_about_misspelled_queue(jobs):
     output = jobs("change", JobFactory().pk, "--to-queue=mial", "--yes")
     assert output.code == 0
@@ -916,7 +936,7 @@ def test_schedule_lifecycle(jobs):
         ("pause t", 1, "no schedule 't'"),
         ("remove s", 1, "is declared in code"),
         ("remove s --search=x", 2, "does not accept --search"),
-        ("run s --args=[1]", 1, "don't fit"),
+        ("run s --args=[1,2,3]", 1, "don't fit"),
         ("put t --every=1h", 2, "needs --task"),
         ("put t --task=gone --every=1h", 2, "No task is registered"),
         ("put t --task=tests.tasks.add --cron=x", 2, "not a valid cron line"),
