@@ -15,7 +15,7 @@ from typing import Any
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import LogEntry
-from django.contrib.admin.views.main import SEARCH_VAR
+from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR
 from django.core.exceptions import BadRequest
 from django.db import DatabaseError, Error, connections, router, transaction
 from django.db.models import Q, QuerySet
@@ -271,6 +271,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             rest = request.POST.get("rest", "")
         elif len(rows) > limit:
             params = request.GET.copy()
+            params.pop(PAGE_VAR, None)  # The rest may not have that many pages.
             params[START_ID_VAR] = str(rows.pop().pk)
             rest = params.urlencode()
         else:

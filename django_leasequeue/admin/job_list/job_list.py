@@ -176,8 +176,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
         # a separate list. It can then filter by just one page of ids. Filtering by both
         # all ids and one page of ids would make PostgreSQL read all jobs of a queue.
         matching.rows_and_ids = rows, self.matching_ids  # type: ignore[attr-defined]
-        # Attach the ChangeList, so that an action's confirmation page can warn if
-        # "select all" doesn't include every matching job.
+        # Attach the ChangeList, so that an action's confirmation page can go on
+        # with the matching jobs that its first part leaves out.
         matching.changelist = self  # type: ignore[attr-defined]
         return matching
 

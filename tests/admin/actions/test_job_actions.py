@@ -399,8 +399,11 @@ def test_action_on_missing_job(admin_client):
 
 
 @pytest.mark.server
-@pytest.mark.parametrize("query", ["", "?o=1", "?status__exact=pending", "?q=add"])
+@pytest.mark.parametrize(
+    "query", ["", "?o=1", "?status__exact=pending", "?q=add", "?p=2"]
+)
 def test_select_all_goes_through_every_part(admin_client, monkeypatch, query):
+    monkeypatch.setattr(admin.site.get_model_admin(Job), "list_per_page", 2)
     monkeypatch.setattr(base, "MAX_LISTED_JOBS", 3)
     monkeypatch.setattr(job_actions, "MAX_JOBS_PER_CONFIRMATION", 3)
     jobs, url = JobFactory.create_batch(7), JOBS + query
