@@ -30,6 +30,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.db import routing
 from django_leasequeue.db.transactions import never_atomic
 from django_leasequeue.models import Job
+from django_leasequeue.private_api.framework import get_model_admins
 from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.utils.lazy_module import LazyModule
 from django_leasequeue.utils.validation import as_name_tuple
@@ -175,15 +176,12 @@ def _can_view_jobs(request: HttpRequest) -> bool:
         return False
     if not apps.is_installed("django.contrib.admin"):
         return True
-    from django.contrib.admin import exceptions, site
-
-    # The admin may limit the user to the jobs of one tenant.
-    try:
-        jobs: Any = site.get_model_admin(Job)
-    except exceptions.NotRegistered:
-        return True
-    is_plain = not hasattr(jobs, "has_summary_permission")
-    return is_plain or jobs.has_summary_permission(request)
+    # Any admin site may limit the user to the jobs of one tenant.
+    return all(
+        jobs.has_summary_permission(request)
+        for jobs in get_model_admins(Job)
+        if hasattr(jobs, "has_summary_permission")
+    )
 
 
 class HealthView(MonitoringView):

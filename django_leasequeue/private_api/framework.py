@@ -31,6 +31,13 @@ def get_routers() -> list[Any]:
     return router.routers
 
 
+def get_model_admins(model: Any) -> list[Any]:
+    """Return the model's ModelAdmin of each admin site. The admin must be installed."""
+    from django.contrib.admin.sites import all_sites
+
+    return [s.get_model_admin(model) for s in all_sites if s.is_registered(model)]
+
+
 def get_loaded_user(request: Any) -> Any:
     """Return request.user if it is already loaded, or None if it would need a query."""
     user = getattr(request, "user", None)

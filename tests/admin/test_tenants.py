@@ -7,6 +7,7 @@ from urllib.parse import urljoin
 
 import pytest
 from django.contrib import admin
+from django.contrib.admin import sites
 from django.contrib.auth.models import Permission
 from django.urls import path, reverse
 
@@ -35,6 +36,8 @@ from tests.support.processes import ROOT
 pytestmark = pytest.mark.urls(__name__)
 
 site = admin.AdminSite()
+# Its filter would close the monitoring views to the users of other tests.
+sites.all_sites.discard(site)
 for model in (Job, Queue, Schedule, Worker, *LINK_MODELS):
     site.register(model, type(admin.site.get_model_admin(model)))
 _section = (
@@ -157,7 +160,7 @@ def test_same_pages_reveal_the_other_tenant_if_summaries_are_allowed(
 
 @pytest.mark.parametrize("view", [HealthView, MetricsView])
 def test_monitoring_views_refuse_a_tenant(rf, user, admin_user, monkeypatch, view):
-    monkeypatch.setattr(admin, "site", site)
+    monkeypatch.setattr(sites, "all_sites", {*sites.all_sites, site})
     for request_user in (user, admin_user):
         request = rf.get("/")
         request.user = request_user

@@ -14,6 +14,7 @@ from django.contrib.auth.models import User
 from django.core.paginator import EmptyPage, Paginator
 
 from django_leasequeue.models import Queue
+from django_leasequeue.private_api.framework import get_model_admins
 
 pytestmark = pytest.mark.core
 
@@ -114,3 +115,10 @@ def test_model_admin_calls_its_hooks(get):
     assert f'name="{ACTION_CHECKBOX_NAME}"' in model_admin.action_checkbox(queue)
     assert flatten_fieldsets([(None, {"fields": ["a", ("b", "c")]})]) == ["a", "b", "c"]
     assert "/" not in quote("a/b") and unquote(quote("a/b")) == "a/b"
+
+
+def test_all_sites_has_every_admin_site():
+    site = admin.AdminSite(name="second")
+    site.register(Queue)
+    expected = {one.get_model_admin(Queue) for one in (site, admin.site)}
+    assert expected <= {*get_model_admins(Queue)}
