@@ -102,10 +102,8 @@ def _get_current_limits(task: TaskOptions, job: Any) -> tuple[LimitOrigin, list[
     stored = get_own_limits(job)
     origin = LimitOrigin.read(job.trace_context, stored)
     given = {*origin.given, *task.computed_limit_options}
-    try:
-        arguments = rebuild_arguments(task, job.args, job.kwargs, job.trace_context)
-        declared = task.get_fixed_limits_for_args(*arguments)
-    except Exception:  # The task no longer accepts the arguments.
+    declared = _get_declared_limits(task, job, stored)
+    if declared is None:
         declared, given = [], given | {"concurrency", "rate"}
     if origin.code is None:
         # Any limit that 0.6.0 stored may be from using(), and one with another key must be.
@@ -117,6 +115,23 @@ def _get_current_limits(task: TaskOptions, job: Any) -> tuple[LimitOrigin, list[
         kept = [limit for limit in stored if get_source(limit, job.queue) in given]
     declared = [limit for limit in declared if limit.option not in given]
     return origin, merge_limits([*declared, *kept, *conf.limits(job.queue)])
+
+
+def _get_declared_limits(
+    task: TaskOptions, job: Any, stored: list[Limit]
+) -> list[Limit] | None:
+    """Return the task's fixed limits for a job, or None if their keys can't be filled in."""
+    try:
+        arguments = rebuild_arguments(task, job.args, job.kwargs, job.trace_context)
+        declared = task.get_fixed_limits_for_args(*arguments)
+    except Exception:  # The task no longer accepts the arguments.
+        return None
+    if task.has_encoded_arguments(job.kwargs):
+        # Only the arguments in the job's old keys are sure to be more than a display text.
+        known = {each.key for each in (*stored, *task.concurrency_keys, *task.rates)}
+        if any(limit.key not in known for limit in declared):
+            return None
+    return declared
 
 
 def _declares_limits(task: TaskOptions, queue: str) -> bool:

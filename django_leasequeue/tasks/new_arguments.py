@@ -71,8 +71,7 @@ class NewArguments:
 
         New positional arguments replace everything that the task collects in `*args`.
         """
-        # The Celery bridge stores pickled or hidden arguments under such a keyword.
-        if task.options.sender and any(name.startswith("__") for name in stored.kwargs):
+        if task.options.has_encoded_arguments(stored.kwargs):
             raise ValueError(
                 "The stored arguments are encoded, so none can be kept. Pass both args and kwargs."
             )

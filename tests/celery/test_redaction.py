@@ -7,12 +7,15 @@ import pytest
 from celery import chain, chord, group
 from django.core.management import call_command
 
+from django_leasequeue import Concurrency
+from django_leasequeue.contrib.celery import registration
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD
 from django_leasequeue.models import Job
 from tests.admin.pages import JOBS, get_job_page, page, search_results
 from tests.celery.helpers import get_job, run_all
 from tests.celery.shop.tasks import add, echo, fail
+from tests.support.live_limits import start
 
 pytestmark = pytest.mark.django_db
 SECRET = "k7Qx92mf"
@@ -193,6 +196,24 @@ def test_own_repr_keeps_the_keys_apart(celery_task, admin_client):
     ids = Job.objects.values_list("dedup_id", flat=True)
     assert set(ids) == {"account:ann", "account:bob"}
     assert_hidden_everywhere(admin_client)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "started"),
+    [(None, "account:{name}", 3), (None, "all", 1), ("a:{name}", "a:{name}", 2)],
+)
+def test_deploy_builds_no_key_from_hidden_arguments(
+    celery_task, app, old, new, started
+):
+    def sync(name):
+        pass
+
+    task = celery_task(leasequeue={"concurrency": old and Concurrency(old, 5)})(sync)
+    for name in ("ann", "ann", "bob"):
+        task.apply_async((name,), argsrepr="(...)")
+    del app.tasks[task.name]
+    registration.get_task(celery_task(leasequeue={"concurrency": new})(sync).name)
+    assert len(start()) == started
 
 
 @pytest.mark.parametrize(
