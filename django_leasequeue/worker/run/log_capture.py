@@ -190,7 +190,8 @@ def _withhold_if_filtered(record: logging.LogRecord) -> logging.LogRecord:
 def _is_harmless(log_filter: object) -> bool:
     """Return whether a filter is known to mask nothing."""
     is_own = getattr(log_filter, "__module__", "").startswith("django_leasequeue.")
-    return is_own or type(log_filter) in (RequireDebugFalse, RequireDebugTrue)
+    harmless = logging.Filter, RequireDebugFalse, RequireDebugTrue
+    return is_own or type(log_filter) in harmless
 
 
 # The outermost of our factories when a run last began. It may call earlier ones through a

@@ -389,7 +389,8 @@ def test_message_that_a_filter_may_mask_needs_the_handler(monkeypatch, owner):
 
 
 def test_filters_that_mask_nothing_withhold_nothing(monkeypatch):
-    monkeypatch.setattr(logger, "filters", [JobFilter(), RequireDebugFalse()])
+    filters = [JobFilter(), RequireDebugFalse(), logging.Filter("tests")]
+    monkeypatch.setattr(logger, "filters", filters)
     monkeypatch.setattr(logging.getLogger("tests.shop"), "filters", [mask])
     assert messages(run(log_and_fail, "paid 4242").error) == ["paid 4242"]
 
