@@ -85,7 +85,7 @@ class _ConcurrencyKeyState:
     max_rivals_ahead: int = 0
 
     def get_limit(self, own_limit: int) -> int:
-        """Return the limit in force for a job that was dispatched with `own_limit`."""
+        """Return the limit in force for a job whose own limit is `own_limit`."""
         return own_limit if self.override is None else self.override
 
     def has_no_free_slot_for(self, job: db.ClaimedJobRow, limit: int) -> bool:

@@ -44,7 +44,7 @@ def _get_advice(key: str, task: str) -> str:
             return f"Did you mean {TASK_KEY_PREFIX + similar!r}?"
         return f"Write a task's full name, such as '{TASK_KEY_PREFIX}shop.tasks.send'."
     if key != key.strip():
-        return f"Without the outer blanks, it is {key.strip()!r}."
+        return f"Without the surrounding whitespace, it is {key.strip()!r}."
     if quoted := re.fullmatch(r"[\"'“‘`](.+)[\"'”’`]", key):
         return f"Without the quotes, it is {quoted[1]!r}."
     if match := re.search(r"\{[\w.]*\}|\*", key):

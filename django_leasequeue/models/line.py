@@ -68,7 +68,7 @@ class WaitingJob(models.Model):
     queue = ExactCharField(max_length=MAX_QUEUE_NAME_LENGTH)
     rank = models.SmallIntegerField()
     due = models.BigIntegerField()
-    # The limit that this job was dispatched with: the total cost per period for a
+    # The job's own limit: the total cost per period for a
     # rate limit, or the number of simultaneous jobs for a concurrency key.
     limit = models.PositiveIntegerField()
     # How much of the limit the job uses. Workers of 0.4.0 leave it NULL, which means 1.

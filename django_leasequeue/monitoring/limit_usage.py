@@ -65,7 +65,7 @@ class LimitUsage:
     per: float | None
     # The task's name, if the key is that of a task.
     task: str = ""
-    # The values that the jobs were dispatched with.
+    # The jobs' own limits, which an override replaces.
     own_limits: set[int] = field(default_factory=set)
     # The running jobs, or for a rate the cost in its window.
     usage: int = 0

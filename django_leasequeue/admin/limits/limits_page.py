@@ -118,7 +118,7 @@ class LimitsPageAdmin(ReadOnlyAdmin):
             names = resolve_key(key)
         except ValueError as error:
             raise Http404 from error
-        # Release 0.6.0 has filed the overrides of a rate under its period.
+        # In the log entries that 0.6.0 wrote, the id of a rate includes its period.
         periods = {None, *find_known_periods(get_job_table(), key)}
         ids = [str(get_waiting_line_id(name, per)) for name in names for per in periods]
         entries = LogEntry.objects.filter(
