@@ -690,6 +690,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
 def _would_be_cancelled_again(job: AnnotatedJob) -> bool:
     """Return whether a predecessor that is unsuccessful or missing would cancel a retry."""
+    if not getattr(job, "has_dependencies", True):
+        return False
     states = followers.get_awaited_job_states(get_job_table(), {job.pk: job.claims})
     return states[job.pk].must_cancel_dependent_job
 

@@ -9,13 +9,19 @@ from django.db import connection, connections
 
 from django_leasequeue import Dedup, chain
 from django_leasequeue.admin import JobAdmin
+from django_leasequeue.admin.actions import job_actions
 from django_leasequeue.admin.actions.action_descriptions import JobAction
 from django_leasequeue.admin.workflows import job_resume
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.actions import cancel
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Snoozed
-from tests.admin.action_requests import hidden_fields, job_statuses, request_action
+from tests.admin.action_requests import (
+    confirm_action,
+    hidden_fields,
+    job_statuses,
+    request_action,
+)
 from tests.admin.pages import JOBS, page
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused
@@ -153,10 +159,12 @@ def test_cancel_in_an_atomic_request_is_carried_out_and_reported(
     admin_client, monkeypatch
 ):
     monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
-    pending, running = JobFactory(), JobFactory(leased=True)
-    url, form = open_form(admin_client, "cancel", [pending, running])
-    html = admin_client.post(url, form, follow=True).text
-    assert "1 job was cancelled." in html and "1 running job was asked to stop." in html
+    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_CONFIRMATION", 1)
+    running, pending = JobFactory(leased=True), JobFactory()
+    html = request_action(admin_client, "cancel", pending, select_across="1")
+    for message in "1 job was cancelled.", "1 running job was asked to stop.":
+        html = confirm_action(admin_client, html)
+        assert message in html
     assert row(pending)["status"] == "cancelled" and row(running)["cancel_requested_at"]
     assert logged_ids() == {pending.pk, running.pk}
 
