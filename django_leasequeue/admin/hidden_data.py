@@ -14,6 +14,7 @@ from django_leasequeue.exceptions import ResultNotStored
 from django_leasequeue.jobs.errors.hidden_values import redact_messages
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.schedules.arguments import get_names
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.redaction import (
     REDACTED_PLACEHOLDER,
@@ -91,9 +92,12 @@ def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
             schedule, dict.fromkeys(HIDDEN_SCHEDULE_FIELDS, REDACTED_PLACEHOLDER)
         )
         return
-    task = registry.find(schedule.task)
-    redaction = registry.get_redaction(task, schedule.args, schedule.kwargs)
-    _redact(schedule, ("args", "kwargs"), redaction)
+    _redact(schedule, ("args", "kwargs"), _get_schedule_redaction(schedule))
+
+
+def _get_schedule_redaction(schedule: Schedule) -> Redaction | None:
+    task, names = registry.find(schedule.task), get_names(schedule)
+    return registry.get_redaction(task, schedule.args, schedule.kwargs, names)
 
 
 def get_editable_arguments(schedule: Schedule) -> dict[str, Any]:
@@ -102,7 +106,7 @@ def get_editable_arguments(schedule: Schedule) -> dict[str, Any]:
     A value that is hidden in part is hidden entirely, since an edit would save its mask.
     """
     columns = {"args": schedule.args, "kwargs": schedule.kwargs}
-    redaction = registry.get_redaction(registry.find(schedule.task), **columns)
+    redaction = _get_schedule_redaction(schedule)
     if redaction is None:
         return columns
     shown = redaction.redact_columns(columns)
@@ -115,14 +119,18 @@ def get_editable_arguments(schedule: Schedule) -> dict[str, Any]:
 
 def restore_hidden_arguments(schedule: Schedule, data: dict[str, Any]) -> None:
     """Replace the placeholders in the cleaned data of a schedule's form, in place."""
-    # Another task might show the value. An unknown task may just have been renamed.
-    task = registry.find(schedule.task)
-    is_same_task = task is None or task is registry.find(data.get("task", task.name))
-    for name, shown in get_editable_arguments(schedule).items():
+    editable = get_editable_arguments(schedule)
+    # Another task might show the value.
+    task = registry.find(data.get("task", schedule.task))
+    may_keep = task is registry.find(schedule.task)
+    if (redaction := _get_schedule_redaction(schedule)) and redaction.reason:
+        # Nothing says which values are secret, so any other arguments might show one.
+        may_keep &= all(data.get(name, old) == old for name, old in editable.items())
+    for name, shown in editable.items():
         for key, value in _get_items(data.get(name)).items():
             if value != REDACTED_PLACEHOLDER:
                 continue
-            if not is_same_task or _get_items(shown).get(key) != value:
+            if not may_keep or _get_items(shown).get(key) != value:
                 text = _(
                     "“[hidden]” keeps a value only in its own place, and for the same task. "
                     "Enter the value itself."

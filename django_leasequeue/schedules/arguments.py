@@ -3,6 +3,8 @@
 A schedule stores the names of its enum members and named tuples' fields, as a job does (see
 tasks/values/names.py). They are in `Schedule.former`, because processes of 0.6.0 ignore an
 unknown entry there, but refuse to fire a schedule with an unknown option.
+
+If the task has `redact`, the entry also has the parameters that `args` stand for.
 """
 
 from __future__ import annotations
@@ -10,8 +12,14 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.values.names import apply_names, record_names
+from django_leasequeue.tasks.refusals import ErrorRedactor
+from django_leasequeue.tasks.values.names import (
+    PARAMETERS_KEY,
+    apply_names,
+    record_names,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Schedule
@@ -19,12 +27,33 @@ if TYPE_CHECKING:
 _PREFIX = "names:"
 
 
-def get_names(schedule: Schedule) -> str | None:
-    """Return the names that a schedule has stored, in the form that apply_names() takes."""
+def get_names(schedule: Schedule) -> dict[str, Any]:
+    """Return the names that a schedule has stored, in the form of a job's trace context."""
     for entry in schedule.former:
         if entry.startswith(_PREFIX):
-            return str(entry.removeprefix(_PREFIX))
-    return None
+            names = decode_json_column(entry.removeprefix(_PREFIX))
+            if isinstance(names, dict) and not _is_outdated(names, schedule):
+                return names
+    return {}
+
+
+def _is_outdated(names: dict[str, Any], schedule: Schedule) -> bool:
+    """Return whether the running code declares the stored `args` for other parameters.
+
+    A renamed parameter doesn't store a declared schedule again, and 0.6.0 stores no names.
+    """
+    task = registry.find(schedule.task)
+    redaction = task and task.redaction
+    if not (task and redaction and redaction.get_moved_arguments(schedule.args, names)):
+        return False
+    rules = (rule for rule in task.schedule if rule.name == schedule.name)
+    return any(rule.columns(task.name)["args"] == schedule.args for rule in rules)
+
+
+def get_error_redactor(schedule: Schedule) -> ErrorRedactor:
+    """Return the object that removes a schedule's hidden arguments from errors."""
+    task = registry.find(schedule.task)
+    return ErrorRedactor(task, schedule.args, schedule.kwargs, get_names(schedule))
 
 
 def get_arguments(
@@ -43,8 +72,10 @@ def get_arguments(
     return own_args if args is None else args, own_kwargs if kwargs is None else kwargs
 
 
-def add_names(schedule: Schedule, columns: dict[str, Any]) -> dict[str, Any]:
-    """Add the names of enum members and fields to a schedule's new column values.
+def add_names(
+    schedule: Schedule, columns: dict[str, Any], is_declared: bool = False
+) -> dict[str, Any]:
+    """Add the names of enum members, fields and parameters to a schedule's new column values.
 
     Raise TypeError as get_arguments() does.
     """
@@ -55,8 +86,17 @@ def add_names(schedule: Schedule, columns: dict[str, Any]) -> dict[str, Any]:
     args, kwargs = get_arguments(
         schedule, columns.get("args"), columns.get("kwargs"), task_name
     )
-    former = [entry for entry in schedule.former if not entry.startswith(_PREFIX)]
-    task = registry.find(task_name)
-    if task and (names := record_names(task, args, kwargs)):
+    task, names = registry.find(task_name), None
+    # Each deploy that renumbers the arguments of a declared schedule stores it again.
+    if task and not is_declared:
+        names = record_names(task, args, kwargs)
+    if task and task.redaction:
+        names = task.redaction.record_parameters(names)
+        if "args" not in columns and task is registry.find(schedule.task):
+            stored = get_names(schedule)
+            names[PARAMETERS_KEY] = stored.get(PARAMETERS_KEY, names[PARAMETERS_KEY])
+    former: list[str] = columns.get("former", schedule.former)
+    former = [entry for entry in former if not entry.startswith(_PREFIX)]
+    if names:
         former.append(_PREFIX + json.dumps(names))
     return columns | {"args": args, "kwargs": kwargs, "former": former}

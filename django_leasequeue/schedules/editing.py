@@ -57,8 +57,7 @@ def build_schedule(
 ) -> Schedule:
     """Return an unsaved Schedule that starts at `now`, with the time of its first run filled in."""
     schedule = rows.model(created_at=now, since=now, **columns)
-    if schedule.origin != CODE:
-        schedule.former = add_names(schedule, columns)["former"]
+    schedule.former = add_names(schedule, columns, schedule.origin == CODE)["former"]
     schedule.next_tick = firing.get_next_run_time(schedule, now)
     return schedule
 
@@ -72,9 +71,8 @@ def apply_changes(
     after the lock was acquired. A time read earlier could precede a run that a worker
     started while this process was waiting for the lock.
     """
-    # A schedule from the code needs no names, since each deploy stores it again.
-    if columns.get("origin", schedule.origin) != CODE:
-        columns = add_names(schedule, columns)
+    is_declared = columns.get("origin", schedule.origin) == CODE
+    columns = add_names(schedule, columns, is_declared)
     changes = {
         name: value
         for name, value in columns.items()

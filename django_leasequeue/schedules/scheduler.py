@@ -21,6 +21,7 @@ from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import CODE_CONFIRMATION_TIMEOUT
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules import firing
+from django_leasequeue.schedules.arguments import get_error_redactor
 from django_leasequeue.schedules.declarations import (
     SCHEDULE_SYNC_INTERVAL_SECONDS,
     Declared,
@@ -376,11 +377,11 @@ class Scheduler(BackgroundChore):
     def _describe(self, schedule: _PolledSchedule, error: BaseException) -> str:
         """Return the error's message without the schedule's hidden arguments."""
         text = safe_str(error)
-        if redaction := registry.get_registered_redaction(schedule.task):
+        if registry.get_registered_redaction(schedule.task):
             rows = self._schedule_rows.filter(pk=schedule.pk)
             with self._statement_timeout:
-                stored = rows.values_list("args", "kwargs").first()
-            text = redaction.for_arguments(*stored).redact_text(text) if stored else ""
+                stored = rows.first()
+            text = get_error_redactor(stored).redact(text) if stored else ""
         return text
 
     def _report_schedule_error(self, schedule: _PolledSchedule, problem: str) -> None:

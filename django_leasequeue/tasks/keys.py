@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from django_leasequeue.concurrency import Concurrency, Rate
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH, Dedup
 from django_leasequeue.shares import Share
+from django_leasequeue.tasks.values.annotations import mark_without_annotations
 from django_leasequeue.typed_json import SCALAR_CLASSES
 from django_leasequeue.utils import user_code
 
@@ -91,12 +92,13 @@ def with_formatted_key(
     signature: inspect.Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
+    redaction: Redaction | None = None,
 ) -> _Option:
     """Return a copy of `option` with the task's arguments substituted into its key.
 
     The arguments must match `signature`. Raise TypeError if the key uses an argument
     that is not a single value, such as a list. Raise ValueError if the resulting key is
-    empty or too long.
+    empty or too long, or would show a hidden value.
     """
     template = _get_key(option)
     if "{" not in template and "}" not in template:
@@ -112,6 +114,10 @@ def with_formatted_key(
                 f"{_describe_key(option, task)} needs a string or a number for {name}, "
                 f"not {type(value).__name__}."
             )
+        # A `redact` function takes an enum member in its stored form.
+        if redaction and redaction.hides(name, mark_without_annotations(value)):
+            description = _describe_key(option, task)
+            raise ValueError(f"{description} names {name!r}, {_HIDDEN_ADVICE}")
         values[name] = _normalize_argument(value)
     field = "id" if isinstance(option, Dedup) else "key"
     changes: dict[str, Any] = {field: template.format_map(values)}
@@ -160,12 +166,28 @@ def reject_placeholders(task: TaskOptions, option: Any, arguments: object) -> No
 
 
 def reject_hidden_values(
-    task: TaskOptions, keys: Iterable[str], args: Any, kwargs: Any
+    task: TaskOptions,
+    keys: Iterable[str],
+    args: Any,
+    kwargs: Any,
+    trace_context: Any = None,
 ) -> None:
-    """Raise ValueError if one of a job's keys contains an argument that the task redacts."""
-    if task.redaction and task.redaction.is_quoted_in("\0".join(keys), args, kwargs):
+    """Raise ValueError if one of a job's keys contains an argument that the task redacts.
+
+    `trace_context` is for stored arguments, whose parameters may have moved.
+    """
+    if (redaction := task.redaction) is None:
+        return
+    text = "\0".join(keys)
+    moved = redaction.get_moved_arguments(args, trace_context)
+    # A parameter that was only renamed still gets its own value.
+    moved = {name: moved[name] for name in moved if name in task.signature.parameters}
+    if redaction.is_quoted_in(text, args, kwargs) or redaction.is_quoted_in(
+        text, [], moved
+    ):
         raise ValueError(
-            f"A key or dedup id of {task.name!r} contains an argument {_HIDDEN_ADVICE}"
+            f"A key, dedup id or group of {task.name!r} contains an argument "
+            f"{_HIDDEN_ADVICE}"
         )
 
 

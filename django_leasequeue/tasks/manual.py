@@ -16,13 +16,13 @@ from django.db import Error as DatabaseError
 from django_leasequeue import db, typed_json
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
-from django_leasequeue.exceptions import EndRun, LeaseQueueError
+from django_leasequeue.exceptions import EndRun
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.refusals import ErrorRedactor
 from django_leasequeue.tasks.values.annotations import Choice, TaskAnnotations
 from django_leasequeue.tasks.values.arguments import dump_typed_arguments
-from django_leasequeue.tasks.values.redaction import Secrets, reject_placeholder
+from django_leasequeue.tasks.values.redaction import reject_placeholder
 from django_leasequeue.utils import user_code
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ class ManualTask:
                     queue = options.get("queue", self.options.queue)
                     removed = jobs.model(pk=pk, task=self.name, queue=queue)
                     return jobs.filter(pk=pk).first() or removed, DispatchOutcome.ADDED
-                message = self.describe_error(error, args, kwargs)
+                message = ErrorRedactor(self.options, args, kwargs).describe(error)
             # Raise outside the except block, since the original error may quote a secret.
             raise DispatchRefused(message)
 
@@ -141,27 +141,6 @@ class ManualTask:
             raise self.options.build_arguments_error(self.signature, error) from None
         self.check_values(args, kwargs)
         return sender.send(args, kwargs, {**options}, jobs.db)
-
-    def describe_error(
-        self, error: BaseException, args: list[Any], kwargs: dict[str, Any]
-    ) -> str:
-        """Return the message of an error from a dispatch, without the redacted arguments."""
-        message = safe_str(error)
-        if not isinstance(error, TypeError | ValueError | LeaseQueueError):
-            message = f"{type(error).__name__}: {message}"
-        redaction = self.options.redaction
-        if redaction is None:
-            return message
-        defaults = {
-            name: parameter.default
-            for name, parameter in self.signature.parameters.items()
-            if parameter.default is not parameter.empty
-        }
-        rebuilt = self.annotations.rebuild_arguments(args, kwargs)
-        secrets = Secrets()
-        redaction.add_arguments(secrets, args, kwargs, rebuilt)
-        redaction.add_arguments(secrets, [], defaults)
-        return secrets.remove_from(message)
 
 
 def list_values(choice: Choice) -> list[Any]:

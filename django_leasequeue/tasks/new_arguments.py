@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from django.db import Error
-
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import PreparedJob, as_dict, as_list
+from django_leasequeue.tasks.job_spec import (
+    PreparedJob,
+    as_dict,
+    as_list,
+    hide_moved_arguments,
+)
 from django_leasequeue.tasks.manual import ManualTask
-from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.tasks.refusals import ErrorRedactor
 from django_leasequeue.tasks.values.names import apply_names
 from django_leasequeue.tasks.values.redaction import reject_placeholder
 from django_leasequeue.utils.user_code import get_positional_parameter_names
@@ -36,6 +39,11 @@ class NewArguments:
                 "Arguments that you omit are kept. To remove some, pass both args and kwargs."
             )
 
+    @property
+    def replace_all(self) -> bool:
+        """Whether no stored argument is kept."""
+        return self.args is not None and self.kwargs is not None
+
     def prepare_job(
         self,
         stored: Any,
@@ -44,25 +52,20 @@ class NewArguments:
     ) -> PreparedJob:
         """Call `prepare` with the new arguments, and those that are kept from `stored`.
 
-        `stored` is a job or a schedule, and `names` has its names for apply_names().
+        `stored` is a job or a schedule, and `names` has the form of a job's trace context.
         """
-        if self.args is not None and self.kwargs is not None:
-            return prepare(self.args, self.kwargs)
-        task = ManualTask(registry.resolve(stored.task))
-        if self.args or self.kwargs:
-            args, kwargs = self._merge(task, stored, names)
+        task = registry.resolve(stored.task)
+        args, kwargs = self.args or [], self.kwargs or {}
+        if self.replace_all:
+            names = None
+        elif args or kwargs:
+            args, kwargs = self._merge(ManualTask(task), stored, names)
         else:
-            args, kwargs = apply_names(task.options, stored.args, stored.kwargs, names)
-        try:
-            return prepare(args, kwargs)
-        except Error:
-            raise
-        except Exception as error:
-            # The task's functions may quote a kept argument that the user must not see.
-            message = task.describe_error(error, args, kwargs)
-            if safe_str(error) in message:
-                raise
-        raise ValueError(message)
+            args, kwargs = apply_names(task, stored.args, stored.kwargs, names)
+        prepared = ErrorRedactor(task, args, kwargs, names).call(prepare, args, kwargs)
+        if names and len(self.args or ()) < len(stored.args):
+            hide_moved_arguments(prepared, args[: len(stored.args)], names)
+        return prepared
 
     def _merge(
         self, task: ManualTask, stored: Any, names: Any

@@ -168,10 +168,11 @@ def _can_reuse_prepared_job(
     Copying saves validating the same task and options again. It is unsafe if:
 
     - the task derives options, such as a dedup id, from the arguments;
+    - a key or group label might contain a later job's hidden argument;
     - an option is mutable, since it may have changed by the next spec;
     - a column value is mutable, since Job instances would then share it.
     """
-    if task.has_argument_dependent_options:
+    if task.has_argument_dependent_options or (task.redaction and prepared.labels):
         return False
     # Leave the arguments out of the check, since each job gets its own.
     columns = prepared.values | {"args": None, "kwargs": None}

@@ -8,6 +8,7 @@ from django.core.management import call_command
 from django_leasequeue import every
 from django_leasequeue.admin.schedules.schedule_admin import ScheduleAdmin
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
 from tests.admin.pages import JOBS, page
 from tests.admin.schedules.test_schedule_admin import schedule_form_data
@@ -191,10 +192,21 @@ def test_form_keeps_a_value_that_is_hidden_in_part(edit):
     assert get_schedule_arguments() == ([], kwargs | {"day": 2})
 
 
-def test_form_can_name_a_renamed_task(edit):
-    Schedule.objects.update(task="old_name")
-    assert "was changed successfully" in edit(task="sign_in")
-    assert get_schedule_arguments() == (["ann", SECRET], {})
+@pytest.mark.parametrize("task", ["sign_in", "tests.tasks.add"])
+def test_form_gives_no_value_of_an_unknown_task_to_another(edit, task):
+    Schedule.objects.update(task="removed")
+    assert "Enter the value itself" in edit(task=task)
+
+
+def test_form_keeps_a_moved_value_hidden(edit):
+    registry._tasks_by_name.pop("sign_in")
+    with temporary_task(
+        lambda user, port=21, token=None: None, name="sign_in", redact="token"
+    ):
+        assert "was changed successfully" in edit(limit=7)
+        assert "Enter the value itself" in edit(args='["bob", "[hidden]"]')
+        assert "Enter the value itself" in edit(kwargs='{"token": "new"}')
+        assert "bob" in edit(args='["bob", 21, "new"]', _continue="1")
 
 
 def test_conflict_in_the_form_quotes_no_hidden_value(edit):

@@ -9,7 +9,7 @@ from typing import Any
 from django import forms
 from django.conf import settings
 from django.core.exceptions import ValidationError
-from django.db import router
+from django.db import Error, router
 from django.utils import formats, timezone
 from django.utils.crypto import salted_hmac
 from django.utils.html import format_html, format_html_join
@@ -20,10 +20,10 @@ from django_leasequeue.admin import hidden_data
 from django_leasequeue.admin.actions.change_form import JSONField
 from django_leasequeue.admin.base import discover_tasks
 from django_leasequeue.db import database_now
-from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
+from django_leasequeue.exceptions import EndRun, UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.arguments import add_names
+from django_leasequeue.schedules.arguments import add_names, get_error_redactor
 from django_leasequeue.schedules.declarations import get_definition_digest
 from django_leasequeue.schedules.times import CRON, expand_cron_shortcut, get_time_zone
 from django_leasequeue.schedules.warnings import reject_mistakes, reject_padded_name
@@ -165,10 +165,15 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         if not self.errors:
             try:
                 self._validate_schedule(data)
-            except (TypeError, ValueError) as error:
-                raise ValidationError(safe_str(error)) from error
             except (UnknownTask, UndiscoverableTask) as error:
                 self.add_error("task", safe_str(error))
+            except Error:
+                raise
+            except (Exception, EndRun) as error:
+                edited = copy(self.instance)
+                for name in data.keys() & {"task", "args", "kwargs"}:
+                    setattr(edited, name, data[name])
+                self.add_error(None, get_error_redactor(edited).describe(error))
         return data
 
     def _reject_ambiguous_datetime(self, name: str, value: datetime) -> None:

@@ -1,6 +1,7 @@
 """`manage.py jobs schedules`: list, save ("put"), pause, resume, run or remove schedules."""
 
 from argparse import ArgumentParser
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -28,12 +29,14 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
+from django_leasequeue.schedules.arguments import get_error_redactor
 from django_leasequeue.schedules.listing import get_task_label
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.shares import Share
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.recurrence import cron, every
+from django_leasequeue.tasks.refusals import ErrorRedactor
 from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker.reporting.log import plural
 
@@ -238,7 +241,8 @@ def _create_or_update_schedule(
     else:
         recurrence = every(seconds=flags.pop("every"), **flags)
     previous = rows.filter(name=name).first()
-    schedule = rows._put_without_warnings(name, task, recurrence, **options)
+    put = partial(rows._put_without_warnings, name, task, recurrence, **options)
+    schedule = ErrorRedactor(found, args, kwargs).call(put)
     if previous and (reset := _find_reset_options(previous, schedule, {*given})):
         context.stderr.write_text(
             f"Warning: these omitted options were reset: {', '.join(reset)}. To keep them, "
@@ -292,9 +296,11 @@ def _run_schedule_now(
     context: CommandContext, rows: ScheduleQuerySet, action_options: dict[str, Any]
 ) -> str | None:
     args, kwargs = action_options.get("args"), action_options.get("kwargs")
-    for task in rows.values_list("task", flat=True):
-        check_argument_types(task, args, kwargs)
-    dispatches = rows.run_now(**action_options)
+    dispatches = []
+    for schedule in rows:
+        check_argument_types(schedule.task, args, kwargs)
+        run_now = partial(rows.run_now, **action_options)
+        dispatches = get_error_redactor(schedule).call(run_now)
     if not dispatches:
         return "The schedule was removed in the meantime."
     [(job, outcome)] = dispatches

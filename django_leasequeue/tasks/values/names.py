@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 
 #: The key of the names in Job.trace_context.
 NAMES_KEY = "names"
+#: The key of the positional parameters that `args` stand for, if the task has `redact`.
+PARAMETERS_KEY = "parameters"
+#: The parameters of a job whose arguments are for different versions of its task. They
+#: match no version, so that all arguments stay hidden, also after a rollback.
+MIXED_PARAMETERS = ["?"]
 
 
 def record_names(task: TaskOptions, args: Any, kwargs: Any) -> dict[str, Any] | None:
@@ -48,20 +53,27 @@ def record_names(task: TaskOptions, args: Any, kwargs: Any) -> dict[str, Any] | 
 
 def get_name_columns(stored: Any, new: dict[str, Any] | None) -> dict[str, Any]:
     """Return the columns that add the names of new arguments to a job's trace context."""
-    if not (names := _read_names(new)):
-        return {}
-    # The old names stay, since a job with a rerun has two sets of arguments.
     context = stored if isinstance(stored, dict) else {}
-    return {"trace_context": context | {NAMES_KEY: _read_names(stored) | names}}
+    added: dict[str, Any] = {}
+    if names := _read_names(new):
+        # The old names stay, since a job with a rerun has two sets of arguments.
+        added[NAMES_KEY] = _read_names(stored) | names
+    is_mixed = context.get(PARAMETERS_KEY) == MIXED_PARAMETERS
+    if new and PARAMETERS_KEY in new and not is_mixed:
+        added[PARAMETERS_KEY] = new[PARAMETERS_KEY]
+    return {"trace_context": context | added} if added else {}
 
 
 def get_renumbered_columns(task: TaskOptions, job: Job) -> dict[str, Any]:
-    """Return the columns that renumber and reorder a job's arguments for the running code."""
+    """Return the columns that let a job keep its arguments beside those of a rerun."""
     args, kwargs = apply_names(task, job.args, job.kwargs, job.trace_context)
-    if (args, kwargs) == (job.args, job.kwargs):
-        return {}
-    names = get_name_columns(job.trace_context, record_names(task, args, kwargs))
-    return {"args": args, "kwargs": kwargs, **names}
+    columns, context = {}, {}
+    if (args, kwargs) != (job.args, job.kwargs):
+        columns = {"args": args, "kwargs": kwargs}
+        context = record_names(task, args, kwargs) or {}
+    if task.redaction and task.redaction.get_moved_arguments(args, job.trace_context):
+        context[PARAMETERS_KEY] = MIXED_PARAMETERS
+    return columns | get_name_columns(job.trace_context, context)
 
 
 def apply_names(

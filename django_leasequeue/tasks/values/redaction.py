@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, time
 from enum import Enum
 from functools import cached_property
+from itertools import zip_longest
 from typing import Any
 from urllib.parse import quote
 from uuid import UUID
@@ -22,7 +23,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import typed_json
 from django_leasequeue.fields import decode_json_column
-from django_leasequeue.tasks.values.names import NAMES_KEY
+from django_leasequeue.tasks.values.names import NAMES_KEY, PARAMETERS_KEY
 from django_leasequeue.utils import user_code
 
 # The placeholder that is displayed instead of a hidden value.
@@ -36,8 +37,6 @@ MIN_SECRET_LENGTH = 4
 # The minimum length of a sensitive value that a key is refused for. A password such as
 # "user" must not make a dispatch fail.
 _MIN_LENGTH_IN_KEY = 12
-# The key in Job.trace_context of the task's positional parameters at the dispatch.
-PARAMETERS_KEY = "parameters"
 # The characters that libraries leave unencoded in a form value, a path, a query string
 # and a whole URL.
 _SAFE_URL_CHARACTERS = ("", "/", "/?:@!$'()*,", "/?:@!$'()*,;=&+#%[]")
@@ -201,11 +200,21 @@ class Redaction:
             self._signature.bind(*args, **kwargs)
         except TypeError:
             return False
+        return not self.get_moved_arguments(args, trace_context)
+
+    def get_moved_arguments(self, args: Any, trace_context: Any) -> dict[str, Any]:
+        """Return the stored `args` that now fill another parameter, by their recorded names."""
         is_dict = isinstance(trace_context, dict)
         recorded = trace_context.get(PARAMETERS_KEY) if is_dict else None
-        if not isinstance(recorded, list):
-            return True
-        return recorded[: len(args)] == self._positional_parameter_names[: len(args)]
+        if not (isinstance(recorded, list) and isinstance(args, list)):
+            return {}
+        # The arguments that `*args` collects have no name.
+        names = zip_longest(recorded, self._positional_parameter_names, fillvalue="")
+        return {
+            str(old): value
+            for value, (old, new) in zip(args, names, strict=False)
+            if old != new
+        }
 
     @cached_property
     def _argument_secrets(self) -> Secrets:
@@ -223,9 +232,10 @@ class Redaction:
         hidden, shown = [], []
         for name, value in self._get_named_arguments(args, kwargs):
             shown.append(self._redact_value(name, value))
-            if shown[-1] is not value and len(str(value)) >= _MIN_LENGTH_IN_KEY:
-                hidden.append(str(value))
-        quoted = [text for text in hidden if text in key]
+            if shown[-1] is not value:
+                # A dict's keys are field names, which a key may well contain too.
+                hidden += [str(value), *_iter_string_forms(value, with_keys=False)]
+        quoted = [t for t in hidden if len(t) >= _MIN_LENGTH_IN_KEY and t in key]
         return any(
             all(text not in form for form in _iter_string_forms(shown))
             for text in quoted
@@ -237,7 +247,9 @@ class Redaction:
 
     def hides(self, name: str, value: Any) -> bool:
         """Return whether this value of a parameter is hidden, entirely or in part."""
-        return self._redact_value(name, value) is not value
+        shown = self._redact_value(name, value)
+        # A function may return a copy of the value.
+        return shown is not value and str(shown) != str(value)
 
     def always_hides(self, name: str) -> bool:
         """Return whether every value of a parameter is hidden."""
@@ -455,10 +467,10 @@ def get_arguments_by_name(
     return by_name
 
 
-def _iter_string_forms(value: Any) -> Iterator[str]:
+def _iter_string_forms(value: Any, with_keys: bool = True) -> Iterator[str]:
     """Yield the text of each string, number and typed value that is nested in a secret."""
     if isinstance(value, typed_json.AnnotatedValue):
-        yield from _iter_string_forms(value.value)
+        yield from _iter_string_forms(value.value, with_keys)
         return
     if isinstance(value, Enum):
         yield from (repr(value), *_iter_string_forms(value.name))
@@ -469,12 +481,12 @@ def _iter_string_forms(value: Any) -> Iterator[str]:
         elif isinstance(value, date | time):
             # Pydantic writes UTC as "Z".
             yield from (value.isoformat(), value.isoformat().replace("+00:00", "Z"))
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, dict):
+        # A KeyError's message quotes the key.
+        value = [*(value if with_keys else ()), *value.values()]
+    if isinstance(value, list | tuple):
         for item in value:
-            # Include dict keys, since a KeyError's message quotes the key.
-            yield from _iter_string_forms(item)
-            if isinstance(value, dict):
-                yield from _iter_string_forms(value[item])
+            yield from _iter_string_forms(item, with_keys)
         return
     text = "" if value is None or isinstance(value, bool) else str(value)
     if len(text) >= MIN_SECRET_LENGTH:

@@ -1,5 +1,6 @@
 """Tests for the placeholders in keys and dedup ids."""
 
+from copy import deepcopy
 from datetime import UTC, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum
@@ -197,6 +198,69 @@ def test_key_with_a_hidden_argument_is_refused_at_the_dispatch(name):
             task.using(**given).dispatch(None, TOKEN)
         assert TOKEN not in str(raised.value)
     assert not Job.objects.exists()
+
+
+def mask_other(name, value):
+    # The values that are shown are copies, which must not count as hidden.
+    return "…" if name == "other" else deepcopy(value)
+
+
+@pytest.mark.parametrize("name", ["dedup", "concurrency", "rate", "share"])
+def test_placeholder_for_a_short_value_that_a_function_hides_is_refused(name):
+    option = {name: get_options("login:{other}")[name]}
+    with (
+        temporary_task(book, redact=mask_other, **option) as task,
+        pytest.raises(ValueError, match="'other', which the task redacts"),
+    ):
+        task.dispatch(None, 482)
+
+
+@pytest.mark.parametrize("value", [Size.SMALL, Fee.LOW, NOON, None])
+def test_placeholder_for_a_value_that_a_function_shows(value):
+    with temporary_task(book, redact=mask_other, dedup="{value}") as task:
+        assert task.dispatch(value, TOKEN).job.dedup_id
+
+
+@pytest.mark.parametrize(
+    "redact", ["other", lambda name, value: {} if name == "other" else value]
+)
+def test_key_with_a_part_of_a_hidden_argument_is_refused(redact):
+    other = {"organization_id": 7, "tokens": [TOKEN]}
+    with temporary_task(book, redact=redact) as task:
+        task.using(concurrency="organization_id:7").dispatch(None, other)
+        with pytest.raises(ValueError, match="which the task redacts"):
+            task.using(concurrency=f"api:{TOKEN}").dispatch(None, other)
+
+
+@pytest.mark.parametrize(
+    "name", ["dedup", "concurrency", "share", "group", "after_group"]
+)
+def test_every_job_of_a_batch_is_checked_for_hidden_arguments(name):
+    with temporary_task(book, redact="other") as task:
+        labelled = task.using(**{name: f"api:{TOKEN}"})
+        with pytest.raises(ValueError, match="which the task redacts"):
+            Job.objects.dispatch_many(labelled.spec(None, x) for x in ("a", TOKEN))
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"concurrency": f"api:{TOKEN}"},
+        {"rate": Rate(f"api:{TOKEN}", 1, per=60)},
+        {"concurrency": f"api:{TOKEN[::-1]}", "kwargs": {"other": TOKEN[::-1]}},
+        {"limits": "update"},
+        {"args": [Size.SMALL]},
+    ],
+    ids=["concurrency", "rate", "new argument", "update", "kept argument"],
+)
+def test_change_puts_no_hidden_argument_in_a_key(values):
+    with temporary_task(book, redact="other") as task:
+        task.dispatch(None, TOKEN)
+    function = None if "concurrency" in values else lambda value, other: other
+    with temporary_task(book, redact="other", concurrency=function):
+        with pytest.raises(ValueError, match="which the task redacts"):
+            Job.objects.all().change(**values)
+        assert Job.objects.all().change(priority=1).changed
 
 
 @pytest.mark.parametrize(

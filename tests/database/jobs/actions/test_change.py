@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import traceback
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -152,6 +153,38 @@ def test_error_does_not_quote_a_kept_secret():
         with pytest.raises(ValueError, match="KeyError") as raised:
             queryset_for(job).change(args=[2])
     assert "s3cret" not in str(raised.value) and raised.value.__context__ is None
+
+
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_error_of_a_limit_function_does_not_quote_a_secret(is_chained):
+    def get_key(token):
+        if is_chained:
+            raise LookupError("No such account") from KeyError(token)
+        raise LookupError(token)
+
+    options = {"name": "sync", "redact": "token"}
+    with temporary_task(lambda token: None, **options) as task:
+        job, _ = task.dispatch("s3cret")
+    with (
+        temporary_task(lambda token: None, concurrency=get_key, **options),
+        pytest.raises(ValueError, match="LookupError") as raised,
+    ):
+        queryset_for(job).change(limits="update")
+    assert "s3cret" not in "".join(traceback.format_exception(raised.value, limit=0))
+
+
+@pytest.mark.parametrize("values, count", [({"kwargs": {}}, 1), ({}, 2 * 3)])
+def test_calls_of_a_limit_function_for_new_arguments(values, count):
+    """Arguments that differ by job are validated first, and again under the lock."""
+    calls = []
+    with temporary_task(
+        lambda n: None, name="sync", concurrency=lambda n: calls.append(n) or f"k{n}"
+    ) as task:
+        jobs = [task.dispatch(n).job for n in range(3)]
+        calls.clear()
+        queryset_for(*jobs).change(args=[7], limits="update", **values)
+    assert calls == [7] * count
+    assert {row(job)["concurrency_key"] for job in jobs} == {"k7"}
 
 
 def test_command_keeps_the_other_arguments():
