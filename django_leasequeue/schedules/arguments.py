@@ -95,8 +95,8 @@ def add_names(
         if "args" not in columns and task is registry.find(schedule.task):
             stored = get_names(schedule)
             names[PARAMETERS_KEY] = stored.get(PARAMETERS_KEY, names[PARAMETERS_KEY])
-    former: list[str] = columns.get("former", schedule.former)
-    former = [entry for entry in former if not entry.startswith(_PREFIX)]
+    entries: Any = columns.get("former", schedule.former)
+    former = [entry for entry in entries if not entry.startswith(_PREFIX)]
     if names:
         former.append(_PREFIX + json.dumps(names))
     return columns | {"args": args, "kwargs": kwargs, "former": former}

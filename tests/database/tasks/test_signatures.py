@@ -45,7 +45,7 @@ def test_task_with_unresolvable_annotations_runs(takes_context):
         called.append(ended.result)
 
     def redact(name: str, value: Order) -> Order:
-        return f"{name} {value}"
+        return value if name == "order" else "…"
 
     with temporary_task(
         fulfil_by if takes_context else fulfil,
@@ -64,8 +64,8 @@ def test_task_with_unresolvable_annotations_runs(takes_context):
         finally:
             working.executor.close(60, 0)
         rule = registry.get_registered_redaction("shop.fulfil")
-        assert rule.redact_columns({"kwargs": {"order": 7}}) == {
-            "kwargs": {"order": "order 7"}
+        assert rule.redact_columns({"kwargs": {"order": 7, "notes": []}}) == {
+            "kwargs": {"order": 7, "notes": "…"}
         }
     assert called == [Job.objects.get().result] == [7]
 
