@@ -128,7 +128,9 @@ def _get_declared_limits(
         return None
     if task.has_encoded_arguments(job.kwargs):
         # Only the arguments in the job's old keys are sure to be more than a display text.
-        known = {each.key for each in (*stored, *task.concurrency_keys, *task.rates)}
+        known = {limit.key for limit in stored}
+        known.update(option.key for option in task.concurrency_keys)
+        known.update(option.key for option in task.rates)
         if any(limit.key not in known for limit in declared):
             return None
     return declared
