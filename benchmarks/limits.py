@@ -13,6 +13,11 @@ began are taken from the job's errors.
 
 Meanwhile, other jobs correct their costs, and their keys, rates and tasks are paused and
 overridden. None of them may start during a pause, or above the limit in force.
+
+A third kind of job has its key, its rate or its queue's CONCURRENCY declared in the code.
+The workers are restarted one at a time with lower limits, rolled back, and in the end
+restarted with higher limits. No worker may start a job above the limit in its own code,
+and the backlog must reach the higher limits.
 """
 
 import contextlib
@@ -27,6 +32,7 @@ from collections import Counter
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from benchmarks.deploys import verdict as deploys
 from benchmarks.harness import database, stress
 from benchmarks.harness.program import RANDOM_SEED, create_parser, run_program
 from benchmarks.live_limits import verdict as live_limits
@@ -38,33 +44,38 @@ LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}
 RATES = {"even": (1, 0.2), "burst": (4, 1), "long": (9, 2)}
 # The dispatch rate, the maximum job duration, and the range of seconds between two kills.
 JOBS_PER_SECOND, MAX_JOB_SECONDS, KILL_INTERVAL_SECONDS = 40, 0.1, (0.3, 1.5)
-SETTINGS = json.dumps(
-    {
-        "TASK_MODULES": ["benchmarks.tasks"],
-        # The lease must outlast any stall of a process. Otherwise a stalled task would
-        # still hold its file lock while another worker legitimately reruns the job.
-        "LEASE": 20,
-        "SAFETY_BUFFER": 1,
-        "MAX_RECOVERIES": 1000,
-        "MAX_ERRORS": 1000,
-    }
-)
+SETTINGS = {
+    "TASK_MODULES": ["benchmarks.tasks", "benchmarks.deploys.tasks"],
+    # The lease must outlast any stall of a process. Otherwise a stalled task would
+    # still hold its file lock while another worker legitimately reruns the job.
+    "LEASE": 20,
+    "SAFETY_BUFFER": 1,
+    "MAX_RECOVERIES": 1000,
+    "MAX_ERRORS": 1000,
+}
 
 
 def main():
     """Run the stress test and return the exit code."""
-    parser = create_parser("limits", __doc__, db="sqlite", seconds=30, seed=RANDOM_SEED)
+    parser = create_parser(
+        "limits", __doc__, db="sqlite", seconds=30, seed=RANDOM_SEED, beside=None
+    )
     options = parser.parse_args()
     with (
         database.django_database(
-            options.db, BENCHMARK_SETTINGS=SETTINGS
+            options.db, BENCHMARK_SETTINGS=_get_settings()
         ) as db_settings,
         tempfile.TemporaryDirectory() as directory,
     ):
         return _run(options, db_settings, Path(directory))
 
 
+def _get_settings(limit=deploys.FIRST_LIMIT):
+    return json.dumps(SETTINGS | {"QUEUES": {"deployed": {"CONCURRENCY": limit}}})
+
+
 def _run(options, db_settings, directory):
+    from benchmarks.deploys.deployer import Deployer
     from benchmarks.live_limits.changer import LimitChanger
 
     rng = random.Random(options.seed)
@@ -72,7 +83,11 @@ def _run(options, db_settings, directory):
     lock_dir.mkdir()
     with contextlib.ExitStack() as stack:
         workers = stress.start_workers(
-            stack, [db_settings] * 4, directory, settings=SETTINGS
+            stack,
+            [db_settings] * 4,
+            directory,
+            options.beside,
+            settings=_get_settings(),
         )
         watcher = ConcurrencyMonitor()
         stack.callback(watcher.close)
@@ -80,11 +95,15 @@ def _run(options, db_settings, directory):
         for worker in workers:
             worker.wait_until_started(stress.STOP_TIMEOUT_SECONDS)
         changer = LimitChanger(directory, options.seed)
-        kills = _dispatch_and_kill(options.seconds, workers, rng, lock_dir)
+        deployer = Deployer(workers, directory, _get_settings)
+        kills = _dispatch_and_kill(options.seconds, workers, deployer, rng, lock_dir)
+        deployer.raise_limits()
         problems = changer.stop()
         seconds = stress.wait_until_drained()
         problems += stress.stop_workers(workers)
         problems += live_limits.find_problems(changer.history, directory)
+        deployed_runs = deploys.read_runs(directory)
+        problems += deploys.find_problems(deployed_runs)
         watcher.close()
         problems += watcher.problems + _find_problems(lock_dir)
         starts = _read_starts(lock_dir)
@@ -97,12 +116,14 @@ def _run(options, db_settings, directory):
         if problems:
             stress.print_logs(workers)
     kill_summary = stress.format_counts(kills)
+    runs_by_limit = Counter(run.limit for run in deployed_runs)
     print(
         f"{options.db}: {_count_jobs()} jobs, {kill_summary}, {watcher.polls} polls, "
         "peak concurrency "
-        f"{dict(watcher.peak_running)}; all finished {seconds:.1f} s after the last kill. "
+        f"{dict(watcher.peak_running)}; all finished {seconds:.1f} s after the last deploy. "
         f"{len(starts)} starts of {_count_rate_limited_claims()} rate-limited claims, "
         f"peak starts per period {peak_starts}. {changer.history}. "
+        f"Runs by the limit in their worker's code: {dict(runs_by_limit)}. "
         f"Seed {options.seed}. Problems: {len(problems)}."
     )
     for text in problems[:20]:
@@ -110,7 +131,7 @@ def _run(options, db_settings, directory):
     return 1 if problems else 0
 
 
-def _dispatch_and_kill(seconds, workers, rng, lock_dir):
+def _dispatch_and_kill(seconds, workers, deployer, rng, lock_dir):
     """Dispatch jobs and kill processes for `seconds`, and return the kill counts by target."""
     kills = Counter()
     deadline, next_kill_at = clock.now() + seconds, 0.0
@@ -120,6 +141,7 @@ def _dispatch_and_kill(seconds, workers, rng, lock_dir):
         for worker in workers:
             if worker.restart_at is not None and worker.restart_at <= clock.now():
                 worker.start()
+        deployer.restart_worker_if_due()
         if clock.now() < next_kill_at:
             continue
         next_kill_at = clock.now() + rng.uniform(*KILL_INTERVAL_SECONDS)
@@ -250,7 +272,7 @@ def _find_problems(lock_dir):
         f"Job {job.pk} ended as {job.status}: {job.errors[-1:]}."
         for job in Job.objects.exclude(status=Status.SUCCEEDED)
     ]
-    for key in [*LIMITS, *live_limits.LIMITS]:
+    for key in [*LIMITS, *live_limits.LIMITS, "deployed", "queue:deployed"]:
         if held := slots.get_job_ids_holding_slots(Job.objects.all(), key):
             problems.append(f"A slot of {key!r} is held by {held}.")
     return problems + [

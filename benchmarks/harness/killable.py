@@ -87,6 +87,11 @@ class Worker:
         return "Starting the worker" in self.output(self._log_offset)
 
     @property
+    def is_ready(self):
+        """Whether a child has started far enough to run jobs."""
+        return "is ready" in self.output(self._log_offset)
+
+    @property
     def exited_unexpectedly(self):
         """Whether the supervisor has exited without being killed, which is always a bug."""
         return self.restart_at is None and self.process.poll() is not None

@@ -18,6 +18,8 @@ from benchmarks.harness.killable import Worker
 from benchmarks.job_cost.kinds import KINDS
 from benchmarks.optimizations import OPTIMIZATIONS
 from benchmarks.peers.system import load_system
+from tests.released import history
+from tests.released.releases import LATEST
 from tests.support.helpers import eventually
 from tests.support.processes import ROOT
 
@@ -78,9 +80,14 @@ def test_optimizations_benchmark(name):
     assert float(result.stdout.split("|")[4]) > 0
 
 
-def test_limits_benchmark_with_killed_workers():
-    """No key exceeds its concurrency limit and no slot leaks, whichever worker is killed."""
-    result = run_benchmark("limits", "--db", settings.DATABASE, "--seconds", "5")
+@pytest.mark.parametrize("is_beside_last_release", [False, True])
+def test_limits_benchmark_with_killed_workers(is_beside_last_release, tmp_path):
+    """No limit is exceeded and no slot leaks, whichever worker is killed or replaced."""
+    options = ["--db", settings.DATABASE, "--seconds", "5"]
+    if is_beside_last_release:
+        history.export(LATEST.commit, ["django_leasequeue"], tmp_path)
+        options += ["--beside", tmp_path]
+    result = run_benchmark("limits", *options)
     assert "Problems: 0." in result.stdout, result.stdout
 
 

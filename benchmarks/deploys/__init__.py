@@ -1,0 +1,1 @@
+"""Deploys that change the limits in the code, as a part of the stress test `limits`."""
