@@ -19,6 +19,7 @@ from django_leasequeue.conf import conf, get_raw_queue_settings
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.live_limits.task_keys import save_and_unblock
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.keys import reject_hidden_values
 from django_leasequeue.tasks.limit_origins import (
     LimitOrigin,
     get_code_digest,
@@ -121,9 +122,10 @@ def _get_declared_limits(
     task: TaskOptions, job: Any, stored: list[Limit]
 ) -> list[Limit] | None:
     """Return the task's fixed limits for a job, or None if their keys can't be filled in."""
+    arguments = job.args, job.kwargs, job.trace_context
     try:
-        arguments = rebuild_arguments(task, job.args, job.kwargs, job.trace_context)
-        declared = task.get_fixed_limits_for_args(*arguments)
+        declared = task.get_fixed_limits_for_args(*rebuild_arguments(task, *arguments))
+        reject_hidden_values(task, (limit.key for limit in declared), *arguments)
     except Exception:  # The task no longer accepts the arguments.
         return None
     if task.has_encoded_arguments(job.kwargs):

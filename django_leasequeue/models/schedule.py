@@ -330,8 +330,8 @@ class Schedule(models.Model):
     # These fields track changes to a schedule defined with @task(schedule=...):
     # - `digest`: a hash of the current definition.
     # - `former`: the hashes of earlier definitions, oldest first, and the task's
-    #   previous names (see schedules/renames.py). Any other schedule uses it for the
-    #   names of the enum members and fields in its arguments (see schedules/arguments.py).
+    #   previous names (see schedules/renames.py). Any schedule also uses it for the names
+    #   of its arguments' enum members, fields and parameters (see schedules/arguments.py).
     # - `seen_at`: when a worker last confirmed that its code still defines the
     #   schedule.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)

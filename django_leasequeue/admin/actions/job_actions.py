@@ -58,7 +58,6 @@ from django_leasequeue.admin.job_list.job_search import MAX_JOB_ID
 from django_leasequeue.exceptions import EndRun
 from django_leasequeue.extensions import will_commit
 from django_leasequeue.jobs.actions import retry
-from django_leasequeue.jobs.actions.change import describe_change_error
 from django_leasequeue.jobs.actions.outdated import find_outdated_jobs
 from django_leasequeue.jobs.actions.selection import allow_lock_waits, iter_batches
 from django_leasequeue.jobs.actions.shown_states import (
@@ -77,6 +76,7 @@ from django_leasequeue.steps.resuming import (
     list_jobs_with_steps,
 )
 from django_leasequeue.tasks.origins import dispatched_by
+from django_leasequeue.tasks.refusals import describe_refusal
 from django_leasequeue.workflows import dependencies, followers
 from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
@@ -574,7 +574,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 if job_action is not MODIFY_ACTION or isinstance(error, Error):
                     raise
                 # A job's expiry or arguments may have changed since the form was validated.
-                self.message_user(request, describe_change_error(error), messages.ERROR)
+                self.message_user(request, describe_refusal(error), messages.ERROR)
                 results["invalid"] = dict.fromkeys(chain(batch, *id_batches[index:]))
                 break
             batch_results |= skipped

@@ -166,6 +166,15 @@ def test_job_whose_arguments_no_longer_fit_keeps_its_limits(code):
         assert len(work()) == 1
 
 
+def test_added_key_does_not_take_a_secret_whose_parameter_has_moved():
+    with temporary_task(lambda a, token: None, name="t", redact="token") as task:
+        task.dispatch(1, "k7Qx92mfZr41pLw8")
+    options = {"name": "t", "redact": "token", "concurrency": "k:{a}"}
+    with temporary_task(lambda token, a: None, **options):
+        assert len(work()) == 1
+    assert Job.objects.get().concurrency_key is None
+
+
 # --- Limits that don't follow the code
 
 
