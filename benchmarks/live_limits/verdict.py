@@ -5,9 +5,6 @@ from collections import defaultdict
 from math import inf
 from typing import NamedTuple
 
-# A claim that is under way may miss a change. A process that has started a job since the
-# change, and this many seconds later starts another, has begun a new claim.
-MAX_CLAIM_SECONDS = 1.0
 # SQLite's clock has only milliseconds.
 CLOCK_TOLERANCE_SECONDS = 0.002
 
@@ -45,6 +42,7 @@ class Run(NamedTuple):
 
     job: int
     process: int
+    claim_token: str
     claimed: float
     start: float
     end: float
@@ -100,12 +98,14 @@ def _counts_against(other, run, per):
 
 def _get_highest_value(changes, initial, run, runs):
     """Return the highest of the values that the run's claim may have read."""
+    # A claim that is under way may miss a change. It began after its process's previous claim.
     claim_began = max(
         (
             other.claimed
             for other in runs
             if other.process == run.process
-            and other.claimed < run.claimed - MAX_CLAIM_SECONDS
+            and other.claim_token != run.claim_token
+            and other.claimed < run.claimed
         ),
         default=0,
     )
