@@ -103,7 +103,7 @@ def _get_current_limits(task: TaskOptions, job: Any) -> tuple[LimitOrigin, list[
     stored = get_own_limits(job)
     origin = LimitOrigin.read(job.trace_context, stored)
     given = {*origin.given, *task.computed_limit_options}
-    declared = _get_declared_limits(task, job, stored)
+    declared = _get_fixed_limits(task, job, stored)
     if declared is None:
         declared, given = [], given | {"concurrency", "rate"}
     if origin.code is None:
@@ -118,7 +118,7 @@ def _get_current_limits(task: TaskOptions, job: Any) -> tuple[LimitOrigin, list[
     return origin, merge_limits([*declared, *kept, *conf.limits(job.queue)])
 
 
-def _get_declared_limits(
+def _get_fixed_limits(
     task: TaskOptions, job: Any, stored: list[Limit]
 ) -> list[Limit] | None:
     """Return the task's fixed limits for a job, or None if their keys can't be filled in."""
@@ -126,10 +126,10 @@ def _get_declared_limits(
     try:
         declared = task.get_fixed_limits_for_args(*rebuild_arguments(task, *arguments))
         reject_hidden_values(task, (limit.key for limit in declared), *arguments)
-    except Exception:  # The task no longer accepts the arguments.
+    except Exception:  # The arguments no longer fit, or a key would show a secret.
         return None
     if task.has_encoded_arguments(job.kwargs):
-        # Only the arguments in the job's old keys are sure to be more than a display text.
+        # `args` and `kwargs` may hold display texts, so don't build a new key from them.
         known = {limit.key for limit in stored}
         known.update(option.key for option in task.concurrency_keys)
         known.update(option.key for option in task.rates)

@@ -16,7 +16,7 @@ from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX
 from django_leasequeue.live_limits.periods import (
     can_produce,
     find_known_periods,
-    get_declared_limits,
+    get_limit_templates,
 )
 from django_leasequeue.queues.queue_selection import get_declared_queues
 from django_leasequeue.tasks import registry
@@ -58,7 +58,7 @@ def _get_advice(key: str, task: str) -> str:
         return (
             "Pause the queue itself, or give it a CONCURRENCY or RATE in the settings."
         )
-    for limit in get_declared_limits():
+    for limit in get_limit_templates():
         if can_produce(limit.key.lower(), key.lower()):
             return f"Keys are case-sensitive, and the code has {limit.key!r}."
     return ""

@@ -80,7 +80,7 @@ def match_period(
 def find_known_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     """Return the periods that tasks, settings and recent jobs give to a key."""
     declared = {
-        each.per for each in get_declared_limits() if can_produce(each.key, key)
+        each.per for each in get_limit_templates() if can_produce(each.key, key)
     }
     return declared | find_used_periods(rows, key)
 
@@ -102,8 +102,8 @@ def find_used_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
     }
 
 
-def get_declared_limits() -> list[Limit]:
-    """Return the limits in the tasks and the settings. Their keys are templates."""
+def get_limit_templates() -> list[Limit]:
+    """Return the limits that tasks and settings declare, with format strings as keys."""
     # A module that can't be imported must not keep an operator from changing a limit.
     with suppress(Exception):
         registry.autodiscover()

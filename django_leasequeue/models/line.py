@@ -68,8 +68,8 @@ class WaitingJob(models.Model):
     queue = ExactCharField(max_length=MAX_QUEUE_NAME_LENGTH)
     rank = models.SmallIntegerField()
     due = models.BigIntegerField()
-    # The job's own limit: the total cost per period for a
-    # rate limit, or the number of simultaneous jobs for a concurrency key.
+    # The job's own limit: the total cost per period for a rate limit, or the
+    # number of simultaneous jobs for a concurrency key.
     limit = models.PositiveIntegerField()
     # How much of the limit the job uses. Workers of 0.4.0 leave it NULL, which means 1.
     cost = models.IntegerField(null=True)

@@ -7,7 +7,7 @@ from django.utils.translation import gettext_lazy
 from django_leasequeue.db.routing import get_other_database
 from django_leasequeue.live_limits.changes import find_queue, resolve_key
 from django_leasequeue.live_limits.key_checks import is_known_task
-from django_leasequeue.live_limits.periods import find_used_periods, get_declared_limits
+from django_leasequeue.live_limits.periods import find_used_periods, get_limit_templates
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_protocol
 
@@ -39,8 +39,8 @@ def describe_unknown_key(jobs: QuerySet[Job], key: str) -> str:
     Raise ValueError for an invalid key.
     """
     (name, task), *_aliases = resolve_key(key).items()
-    # That a key fits a template says nothing about the value in it.
-    is_declared = any(limit.key == name for limit in get_declared_limits())
+    # A mistyped value, as in "seller:1,2", still fits its template, so compare exactly.
+    is_declared = any(limit.key == name for limit in get_limit_templates())
     if is_declared or is_known_task(jobs, task) or find_used_periods(jobs, name):
         return ""
     text = _(

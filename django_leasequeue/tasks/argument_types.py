@@ -15,7 +15,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import as_dict, as_list
 from django_leasequeue.tasks.manual import ManualTask, list_values
 from django_leasequeue.tasks.values.annotations import mark_without_annotations
-from django_leasequeue.tasks.values.redaction import reject_placeholder
+from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
 
 _MAX_LISTED_VALUES = 20
 # How to write a value of each of ManualTask.known_classes.
@@ -41,7 +41,7 @@ def check_argument_types(task_name: str, args: Any, kwargs: Any) -> None:
     may redact it.
     """
     args, kwargs = [] if args is None else as_list(args), as_dict("kwargs", kwargs)
-    reject_placeholder(args, kwargs)
+    reject_redacted_placeholder(args, kwargs)
     try:
         task = ManualTask(registry.resolve(task_name))
         arguments = task.signature.bind_partial(*args, **kwargs).arguments

@@ -22,7 +22,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.refusals import ErrorRedactor
 from django_leasequeue.tasks.values.annotations import Choice, TaskAnnotations
 from django_leasequeue.tasks.values.arguments import dump_typed_arguments
-from django_leasequeue.tasks.values.redaction import reject_placeholder
+from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
 from django_leasequeue.utils import user_code
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class ManualTask:
 
         The arguments may be incomplete, so that a form can check each on its own.
         """
-        reject_placeholder(args, kwargs)
+        reject_redacted_placeholder(args, kwargs)
         dump_typed_arguments(self.options, args, kwargs, conf.max_argument_bytes)
 
     def dispatch(

@@ -19,7 +19,7 @@ from django_leasequeue.tasks.job_spec import (
 from django_leasequeue.tasks.manual import ManualTask
 from django_leasequeue.tasks.refusals import ErrorRedactor
 from django_leasequeue.tasks.values.names import apply_names
-from django_leasequeue.tasks.values.redaction import reject_placeholder
+from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
 from django_leasequeue.utils.user_code import get_positional_parameter_names
 
 
@@ -33,7 +33,7 @@ class NewArguments:
         self.kwargs = None if kwargs is None else as_dict("kwargs", kwargs)
         if not all(isinstance(name, str) for name in self.kwargs or ()):
             raise TypeError("The keys of kwargs must be strings.")
-        reject_placeholder(self.args or [], self.kwargs or {})
+        reject_redacted_placeholder(self.args or [], self.kwargs or {})
         if (args is None) != (kwargs is None) and not (args or kwargs):
             raise ValueError(
                 "Arguments that you omit are kept. To remove some, pass both args and kwargs."

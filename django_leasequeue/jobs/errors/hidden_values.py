@@ -46,13 +46,13 @@ def read_redactions(
 
 
 def redact_stored_messages(rows: QuerySet[Job], tasks: Mapping[int, str]) -> None:
-    """Remove the hidden arguments from the errors and events of some locked jobs for good.
+    """Remove the hidden arguments from the stored errors and events of some locked jobs.
 
-    Call this before replacing their arguments, since nothing would know the old values.
+    Call this before replacing their arguments, after which the old values are unknown.
     """
-    redactions = read_redactions(rows, tasks)
-    jobs = db.filter_by_ids(rows, redactions).only("errors", "events")
-    for job in jobs if redactions else ():
+    if not (redactions := read_redactions(rows, tasks)):
+        return
+    for job in db.filter_by_ids(rows, redactions).only("errors", "events"):
         stored = job.errors, job.events
         redact_messages(job, redactions[job.pk])
         if (job.errors, job.events) != stored:

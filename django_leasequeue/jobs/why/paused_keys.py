@@ -87,9 +87,10 @@ def find_paused_keys(rows: QuerySet[Job], jobs: Collection[Job]) -> dict[int, st
 def has_paused_key(using: str | None) -> Q:
     """Return a filter for the jobs whose task or key is paused.
 
-    Until a claim has blocked a job, its `limits` are searched as text. SQL can't escape a
-    key as JSON does, so such keys are read from the database `using` first. A worker,
-    whose claims have met the jobs, passes None to save that query.
+    The filter searches the JSON in an unblocked job's `limits`, in which some characters
+    of a key are escaped. To escape them too, this function reads the paused keys from the
+    database `using`. With None, it makes no query, and the filter misses such jobs until
+    a claim has blocked them.
     """
     # A subquery is evaluated in the database of the queryset that it filters.
     paused, lines, entries = (

@@ -413,8 +413,8 @@ _OUTDATED_REASON = gettext_lazy(
 )
 
 
-def reject_placeholder(args: list[Any], kwargs: Mapping[str, Any]) -> None:
-    """Raise ValueError if an argument was copied from a page or a command that hides it."""
+def reject_redacted_placeholder(args: list[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise ValueError if an argument is "[hidden]", as copied from a page or a command."""
     for value in [*args, *kwargs.values()]:
         if isinstance(value, str) and value == REDACTED_PLACEHOLDER:
             raise ValueError(

@@ -46,9 +46,9 @@ class LimitUpdater(Chore):
         self._rows: QuerySet[Job] = QuerySet(Job, using=options.database)
         self._digest = deploys.get_project_digest()
         self._steps: Iterator[None] | None = None
-        self._has_seen_limits = self._has_news = self._has_left_jobs = False
+        self._has_seen_limits = self._needs_pass = self._has_left_jobs = False
         # The `queues` and `exclude` of each live worker that declares other limits.
-        self._rivals: dict[str, tuple[Any, Any]] = {}
+        self._disagreeing_workers: dict[str, tuple[Any, Any]] = {}
         self.is_needed = lambda: self._has_seen_limits
         if not options.drain:
             self.postpone_until(options.chores_due_at)
@@ -57,19 +57,19 @@ class LimitUpdater(Chore):
         """Note what a claim has found, and whether any concurrency keys are in use."""
         is_first = not self._has_seen_limits and (has_keys or claim.has_waiting_lines)
         if is_first or claim.found_outdated_limits:
-            self._has_seen_limits = self._has_news = True
+            self._has_seen_limits = self._needs_pass = True
         is_due = claim.seconds_until_due is not None and claim.seconds_until_due <= 0
-        if self._options.drain and self._has_news and not is_due:
+        if self._options.drain and self._needs_pass and not is_due:
             self.run_in(0)
 
     def _do_step(self) -> None:
         if self._steps is None:
-            self._read_rivals()
-            if not (self._has_news or self._has_left_jobs):
+            self._read_disagreeing_workers()
+            if not (self._needs_pass or self._has_left_jobs):
                 self.run_in(_PAUSE_SECONDS)
                 return
             self._steps = self._make_pass()
-            self._has_news = self._has_left_jobs = False
+            self._needs_pass = self._has_left_jobs = False
         if next(self._steps, True):
             self._steps = None
 
@@ -100,13 +100,13 @@ class LimitUpdater(Chore):
             .filter(queue=queue, context__contains='"limits":{"code":"')
             .exclude(context__contains=get_code_digest(task, queue))
         )
-        if self._has_rival(queue) or not outdated.exists():
+        if self._has_disagreeing_worker(queue) or not outdated.exists():
             return
         grace = min(clock.now() - self._options.started_at, GRACE_SECONDS)
         old_enough = outdated.filter(created_at__lt=db.DatabaseNow(-grace))
         for ids in sorted_id_batches(old_enough.values_list("pk", flat=True)):
-            self._read_rivals()
-            if self._has_rival(queue):
+            self._read_disagreeing_workers()
+            if self._has_disagreeing_worker(queue):
                 return
             db.update_in_bulk_or_one_by_one(
                 db.filter_by_ids(outdated, ids).order_by("pk"),
@@ -115,19 +115,23 @@ class LimitUpdater(Chore):
             yield
         self._has_left_jobs |= outdated.exists()
 
-    def _read_rivals(self) -> None:
+    def _read_disagreeing_workers(self) -> None:
+        """Read the workers that declare other limits, and request a pass if one has left."""
         others = (
             Worker.objects.using(self._rows.db).live().exclude(name=self._worker_name)
         )
         rows = others.values_list("name", "queues", "exclude", "versions")
-        rivals = {
+        workers = {
             name: (queues, exclude)
             for name, queues, exclude, versions in rows
             if not isinstance(versions, dict) or versions.get("limits") != self._digest
         }
-        # A rival may have blocked jobs that no claim will meet until their old limit allows.
-        self._has_news |= bool(self._rivals.keys() - rivals.keys())
-        self._rivals = rivals
+        # No claim reads the jobs that such a worker has blocked until their old limit allows.
+        self._needs_pass |= bool(self._disagreeing_workers.keys() - workers.keys())
+        self._disagreeing_workers = workers
 
-    def _has_rival(self, queue: str) -> bool:
-        return any(worker_serves_queue(*each, queue) for each in self._rivals.values())
+    def _has_disagreeing_worker(self, queue: str) -> bool:
+        return any(
+            worker_serves_queue(queues, exclude, queue)
+            for queues, exclude in self._disagreeing_workers.values()
+        )
