@@ -58,7 +58,10 @@ def _get_advice(key: str, task: str) -> str:
         return (
             "Pause the queue itself, or give it a CONCURRENCY or RATE in the settings."
         )
-    for limit in get_limit_templates():
-        if can_produce(limit.key.lower(), key.lower()):
-            return f"Keys are case-sensitive, and the code has {limit.key!r}."
+    for template in (limit.key for limit in get_limit_templates()):
+        # Advice for a right key would make check_key() search the jobs.
+        if can_produce(template.lower(), key.lower()) and not can_produce(
+            template, key
+        ):
+            return f"Keys are case-sensitive, and the code has {template!r}."
     return ""

@@ -7,7 +7,7 @@ import pytest
 from django_leasequeue import Rate
 from django_leasequeue.live_limits import periods
 from django_leasequeue.models import Job, LimitKey
-from tests.support.job_rows import temporary_task
+from tests.support.job_rows import capture_statements, temporary_task
 from tests.support.live_limits import dispatch, start
 from tests.tasks import add
 
@@ -73,3 +73,10 @@ def test_key_is_known_from_an_old_job_that_waits_for_it(monkeypatch):
     assert start() == []
     monkeypatch.setattr(periods, "_MAX_JOBS_TO_READ", 0)
     assert limits.pause("search:a*")
+
+
+def test_declared_key_is_paused_without_reading_the_jobs():
+    with capture_statements() as statements:
+        assert limits.pause("seller:7")
+    assert statements
+    assert [sql for sql in statements if "concurrency_key" in sql] == []
