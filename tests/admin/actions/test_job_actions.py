@@ -422,6 +422,18 @@ def test_select_all_goes_through_every_part(admin_client, monkeypatch, query):
     assert len(log_entries()) == 7
 
 
+def test_select_all_goes_on_from_a_page_that_the_rest_lacks(admin_client, monkeypatch):
+    monkeypatch.setattr(admin.site.get_model_admin(Job), "list_per_page", 1)
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 3)
+    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_CONFIRMATION", 3)
+    jobs, url = JobFactory.create_batch(5), f"{JOBS}?p=3"
+    html = request_action(admin_client, "modify", jobs[0], url=url, select_across="1")
+    for changed in (3, 5):
+        data = hidden_fields(html) | {"priority": "5"}
+        html = admin_client.post(url, data, follow=True).text
+        assert Job.objects.filter(priority=5).count() == changed
+
+
 @pytest.mark.parametrize("action", ["retry", "resume", "remove"])
 def test_every_action_goes_through_every_part(admin_client, monkeypatch, action):
     monkeypatch.setattr(base, "MAX_LISTED_JOBS", 2)
