@@ -264,7 +264,7 @@ def _max_starts_per_period(starts, key):
 
 def _find_problems(lock_dir):
     """Return a message for each unsuccessful job, leaked slot and exceeded limit."""
-    from django_leasequeue.concurrency import slots
+    from django_leasequeue.limits import slots
     from django_leasequeue.models import Job
     from django_leasequeue.states import Status
 

@@ -22,8 +22,8 @@ from django_leasequeue.jobs.dispatch.dedup_pass import DedupDispatchAttempt
 from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import FINAL
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.tasks import add
 
 # Seconds that an idle process sleeps, to leave the CPU to the other processes.

@@ -14,14 +14,11 @@ from django_leasequeue.db import routing
 from django_leasequeue.hooks import BeforeOutcome
 from django_leasequeue.jobs.actions.selection import allow_lock_waits
 from django_leasequeue.jobs.dispatch import dispatch, immediate
+from django_leasequeue.jobs.schedules import firing
+from django_leasequeue.jobs.schedules.firing import NOT_DUE_PREFIX
+from django_leasequeue.jobs.workflows import resume_warnings
 from django_leasequeue.logs import current_job
 from django_leasequeue.managers import Dispatch
-from django_leasequeue.private_api.transactions import (
-    is_test_case_atomic_block,
-    will_commit_on_exit,
-)
-from django_leasequeue.schedules import firing
-from django_leasequeue.schedules.firing import NOT_DUE_PREFIX
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.job_spec import JobSpec, PreparedJob, prepare_job
@@ -29,9 +26,12 @@ from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.tasks.values.redaction import RedactOption
+from django_leasequeue.utils.private_api.transactions import (
+    is_test_case_atomic_block,
+    will_commit_on_exit,
+)
 from django_leasequeue.utils.validation import check_queue_name
 from django_leasequeue.worker.context import JobContext, on_demand
-from django_leasequeue.workflows import resume_warnings
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Schedule

@@ -20,6 +20,13 @@ from django.utils.translation import ngettext
 from django_leasequeue.conf import conf
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.steps.reports import (
+    MAX_STEP_RESULT_CHARS,
+    format_loop_counts,
+    get_loop_counts,
+    get_steps_with_result_prefix,
+    remove_kind_prefix,
+)
 from django_leasequeue.jobs.why.causes import (
     describe_predecessor_failure,
     get_last_error,
@@ -28,13 +35,6 @@ from django_leasequeue.jobs.why.causes import (
 )
 from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.states import Status, StepKind
-from django_leasequeue.steps.reports import (
-    MAX_STEP_RESULT_CHARS,
-    format_loop_counts,
-    get_loop_counts,
-    get_steps_with_result_prefix,
-    remove_kind_prefix,
-)
 from django_leasequeue.tasks import origins
 from django_leasequeue.tasks.values.redaction import Redaction
 from django_leasequeue.utils.storable_text import make_storable_text
@@ -47,8 +47,8 @@ from django_leasequeue.utils.time_formats import (
 )
 
 if TYPE_CHECKING:
+    from django_leasequeue.jobs.steps.reports import StepWithResultPrefix
     from django_leasequeue.models import Job
-    from django_leasequeue.steps.reports import StepWithResultPrefix
 
     class JobWithReadTime(Job):
         """For type checkers: a Job annotated with the database's time when it was read."""

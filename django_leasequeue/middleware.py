@@ -4,8 +4,8 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 
-from django_leasequeue.private_api.framework import get_loaded_user
 from django_leasequeue.tasks import origins
+from django_leasequeue.utils.private_api.framework import get_loaded_user
 
 
 class DispatchedByMiddleware:

@@ -30,9 +30,9 @@ from django_leasequeue.conf import conf
 from django_leasequeue.db import routing
 from django_leasequeue.db.transactions import never_atomic
 from django_leasequeue.models import Job
-from django_leasequeue.private_api.framework import get_model_admins
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.utils.lazy_module import LazyModule
+from django_leasequeue.utils.private_api.framework import get_model_admins
 from django_leasequeue.utils.validation import as_name_tuple
 
 if TYPE_CHECKING:

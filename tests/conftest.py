@@ -13,8 +13,8 @@ from django.conf import settings
 
 from django_leasequeue import db
 from django_leasequeue.jobs.actions import selection
+from django_leasequeue.worker import leftover_state
 from django_leasequeue.worker.connections import statement_timeout
-from django_leasequeue.worker.run import leftover_state
 from tests.support import field_counters, token_guard
 from tests.support.helpers import REPEAT_FACTOR, new_connection
 from tests.support.helpers import announcement as open_announcement

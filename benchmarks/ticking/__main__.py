@@ -26,8 +26,8 @@ def main():
 
 def _run(options, env):
     from benchmarks.ticking import schedule
+    from django_leasequeue.jobs.schedules.firing import annotate_read_time
     from django_leasequeue.models import Job, Schedule
-    from django_leasequeue.schedules.firing import annotate_read_time
 
     schedule.create_every_second("noop", [1])
     began = clock.now()

@@ -8,8 +8,8 @@ import django
 def main():
     """Start a scheduler, print "ticking", and stop when stdin is closed."""
     django.setup()
-    from django_leasequeue.schedules.scheduler import Scheduler
     from django_leasequeue.tasks import registry
+    from django_leasequeue.worker.chores.scheduler import Scheduler
 
     registry.autodiscover()
     ticker = Scheduler("default")

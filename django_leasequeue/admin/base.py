@@ -380,8 +380,8 @@ def user_has_perm(request: HttpRequest, permission: str) -> bool:
 
 if TYPE_CHECKING:
     from django_leasequeue.history import JobWithReadTime
+    from django_leasequeue.jobs.steps.reports import StepWithResultPrefix
     from django_leasequeue.jobs.why.obstacles import JobWithCurrentWait
-    from django_leasequeue.steps.reports import StepWithResultPrefix
     from django_leasequeue.tasks.values.redaction import Redaction
 
     class AnnotatedJob(JobWithReadTime, JobWithCurrentWait):

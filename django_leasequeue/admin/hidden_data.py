@@ -13,8 +13,8 @@ from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.exceptions import ResultNotStored
 from django_leasequeue.jobs.errors.hidden_values import redact_messages
 from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.schedules.arguments import get_names
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.schedules.arguments import get_names
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.redaction import (
     REDACTED_PLACEHOLDER,

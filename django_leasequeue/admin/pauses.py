@@ -12,8 +12,8 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.base import ReadOnlyAdmin, get_job_table
+from django_leasequeue.limits.queue_pauses import clean_pause_end
 from django_leasequeue.models import Queue
-from django_leasequeue.queues.queue_pauses import clean_pause_end
 from django_leasequeue.utils.parsing import parse_pause_end
 from django_leasequeue.utils.time_formats import format_local_time
 

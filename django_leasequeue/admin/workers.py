@@ -14,14 +14,14 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder, ReadOnlyAdmin, get_job_table
 from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.job_list.job_filters import ExactValueFilter
+from django_leasequeue.jobs.thread_usage import ThreadUsage, format_thread_usage
+from django_leasequeue.jobs.timed_workers import TimedWorkerStatus, get_timed_workers
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_worker_state
 from django_leasequeue.monitoring import WorkerFigures
 from django_leasequeue.monitoring.current import scan_running_jobs
-from django_leasequeue.queues.queue_selection import worker_serves_queue
-from django_leasequeue.queues.thread_usage import ThreadUsage, format_thread_usage
-from django_leasequeue.queues.timed_workers import TimedWorkerStatus, get_timed_workers
 from django_leasequeue.states import Status
+from django_leasequeue.tasks.queue_selection import worker_serves_queue
 from django_leasequeue.utils import time_formats
 
 # Maximum number of running jobs listed on a worker's page.

@@ -11,7 +11,7 @@ from django_leasequeue.checks import make_check_message
 from django_leasequeue.conf import conf
 from django_leasequeue.db.schema.repairs import get_repairs
 from django_leasequeue.models import Job
-from django_leasequeue.private_api.framework import has_applied_migrations
+from django_leasequeue.utils.private_api.framework import has_applied_migrations
 
 
 def check_indexes_and_triggers(

@@ -13,9 +13,9 @@ from django_leasequeue.checks import make_check_message, register
 from django_leasequeue.checks.tasks import make_per_task_check
 from django_leasequeue.db import routing
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import get_declared_queues
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.queue_selection import get_declared_queues
 
 
 @register

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.db.utils import load_backend
 
-from django_leasequeue.private_api.connections import open_driver_connection
+from django_leasequeue.utils.private_api.connections import open_driver_connection
 
 
 class DerivedSettings(UserDict[str, Any]):

@@ -26,7 +26,7 @@ from django.db.models import Model
 from django_leasequeue import clock
 from django_leasequeue.db.derived_connections import open_derived_connection
 from django_leasequeue.db.meta import APP_LABEL, get_column
-from django_leasequeue.private_api.connections import find_connection_for_error
+from django_leasequeue.utils.private_api.connections import find_connection_for_error
 
 # MySQL error codes that are safe to retry: deadlock (Galera also reports it on COMMIT
 # and ROLLBACK), lock wait timeout, row changed since the snapshot (MariaDB 10.6.18

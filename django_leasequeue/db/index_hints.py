@@ -13,9 +13,9 @@ from typing import Any
 from django.db import connections
 from django.db.models import Model, QuerySet, TextField
 
-from django_leasequeue.private_api.connections import get_execute_wrappers
-from django_leasequeue.private_api.querysets import AnyQuerySet, with_table_hint
 from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.private_api.connections import get_execute_wrappers
+from django_leasequeue.utils.private_api.querysets import AnyQuerySet, with_table_hint
 
 
 def force_index(rows: AnyQuerySet, index: str = "PRIMARY") -> AnyQuerySet:

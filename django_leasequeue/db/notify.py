@@ -17,8 +17,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock
 from django_leasequeue.db.schema.definitions import qualify_name
-from django_leasequeue.private_api.postgresql import uses_psycopg3
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status, to_sql_list
+from django_leasequeue.utils.private_api.postgresql import uses_psycopg3
 
 # An unchanged mtime of the SQLite file normally shows that nothing was committed. In
 # two cases it can't be trusted for a while, and SQLite is queried instead. For

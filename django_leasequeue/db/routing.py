@@ -13,8 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.transaction import TransactionManagementError
 
-from django_leasequeue.private_api.framework import get_routers
-from django_leasequeue.private_api.transactions import is_test_case_atomic_block
+from django_leasequeue.utils.private_api.framework import get_routers
+from django_leasequeue.utils.private_api.transactions import is_test_case_atomic_block
 
 
 def has_queue_router() -> bool:

@@ -17,8 +17,8 @@ from django.db.models import Model, QuerySet
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.group_replication import checked_atomic
 from django_leasequeue.db.timestamps import DatabaseNow
-from django_leasequeue.private_api.connections import get_isolation_level
-from django_leasequeue.private_api.transactions import (
+from django_leasequeue.utils.private_api.connections import get_isolation_level
+from django_leasequeue.utils.private_api.transactions import (
     get_on_commit_callbacks,
     get_on_commit_entries,
     is_test_case_atomic_block,

@@ -22,11 +22,12 @@ from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Least
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import get_concurrency_keys, slots
+from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import events, row_updates
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.limits import slots
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 

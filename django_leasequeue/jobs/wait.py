@@ -16,7 +16,7 @@ from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import Duration
-from django_leasequeue.dedup import expired_job_condition
+from django_leasequeue.conf.dedup import expired_job_condition
 from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,
@@ -29,10 +29,10 @@ from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.errors.error_list import get_last_entry
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.jobs.rows.identity import same_job_filter
-from django_leasequeue.private_api.querysets import is_sliced
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.arguments import rebuild_result
+from django_leasequeue.utils.private_api.querysets import is_sliced
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

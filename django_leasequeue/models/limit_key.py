@@ -9,8 +9,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.concurrency import MAX_KEY_LENGTH, limit_keys
-from django_leasequeue.live_limits import changes
+from django_leasequeue.conf.limits import MAX_KEY_LENGTH
+from django_leasequeue.limits import limit_keys
+from django_leasequeue.limits.live import changes
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 from django_leasequeue.models.job import Job
@@ -181,7 +182,7 @@ class LimitKey(models.Model):
     # The last change of any kind, including a resume or a reset.
     changed_at = UTCDateTimeField(_("changed at"))
     changed_by = ExactCharField(_("changed by"), max_length=255, blank=True, default="")
-    # When a worker must next unblock the key's jobs. See live_limits/wakeups.py.
+    # When a worker must next unblock the key's jobs. See limits/live/wakeups.py.
     wake_at = UTCDateTimeField(null=True)
 
     objects: ClassVar[LimitKeyManager] = LimitKeyManager()

@@ -1,11 +1,11 @@
 """Models for waiting lines, in which jobs wait for a rate limit or for concurrency keys.
 
-See concurrency/waiting_lines.py.
+See limits/waiting_lines.py.
 """
 
 from django.db import models
 
-from django_leasequeue.concurrency import MAX_KEY_LENGTH
+from django_leasequeue.conf.limits import MAX_KEY_LENGTH
 from django_leasequeue.fields import JSONTextField
 from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 from django_leasequeue.utils.validation import MAX_QUEUE_NAME_LENGTH
@@ -23,7 +23,7 @@ class WaitingLine(models.Model):
     # The length of the rate limit's window in seconds, or NULL for a concurrency key.
     per = models.FloatField(null=True)
     # For a rate limit, the times at which jobs recently started, as [time, cost]
-    # pairs. See concurrency/window.py.
+    # pairs. See limits/window.py.
     starts = JSONTextField(default=list)
     # A job can have several limits. These are the limits that every job waiting here
     # has, each given as the id of its WaitingLine.

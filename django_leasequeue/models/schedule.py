@@ -11,7 +11,20 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
+from django_leasequeue.conf.schedule_times import CRON, EVERY, ScheduleTimes
+from django_leasequeue.conf.schedule_times import (
+    build_schedule_times as _build_schedule_times,
+)
 from django_leasequeue.fields import JSONTextField
+from django_leasequeue.jobs.schedules import editing, firing
+from django_leasequeue.jobs.schedules.editing import ADMIN, CODE
+from django_leasequeue.jobs.schedules.warnings import (
+    get_schedule_warnings,
+    get_short_month_warnings,
+    iter_option_warnings,
+    reject_mistakes,
+    reject_padded_name,
+)
 from django_leasequeue.managers import Dispatch, _load_deferred_fields
 from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
 from django_leasequeue.models.field_types import (
@@ -20,24 +33,6 @@ from django_leasequeue.models.field_types import (
     UTCDateTimeField,
 )
 from django_leasequeue.models.job import Job
-from django_leasequeue.private_api.querysets import (
-    get_set_operation,
-    is_filtered,
-    is_sliced,
-)
-from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.editing import ADMIN, CODE
-from django_leasequeue.schedules.times import CRON, EVERY, ScheduleTimes
-from django_leasequeue.schedules.times import (
-    build_schedule_times as _build_schedule_times,
-)
-from django_leasequeue.schedules.warnings import (
-    get_schedule_warnings,
-    get_short_month_warnings,
-    iter_option_warnings,
-    reject_mistakes,
-    reject_padded_name,
-)
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
@@ -55,6 +50,11 @@ from django_leasequeue.tasks.recurrence import (
 from django_leasequeue.tasks.values.arguments import with_received_arguments
 from django_leasequeue.utils.bidi import escape_bidi_controls
 from django_leasequeue.utils.loggers import PackageLogger
+from django_leasequeue.utils.private_api.querysets import (
+    get_set_operation,
+    is_filtered,
+    is_sliced,
+)
 from django_leasequeue.utils.validation import check_storable_string
 
 logger = PackageLogger("django_leasequeue.jobs")
@@ -330,8 +330,8 @@ class Schedule(models.Model):
     # These fields track changes to a schedule defined with @task(schedule=...):
     # - `digest`: a hash of the current definition.
     # - `former`: the hashes of earlier definitions, oldest first, and the task's
-    #   previous names (see schedules/renames.py). Any schedule also uses it for the names
-    #   of its arguments' enum members, fields and parameters (see schedules/arguments.py).
+    #   previous names (see jobs/schedules/renames.py). Any schedule also uses it for the names
+    #   of its arguments' enum members, fields and parameters (see jobs/schedules/arguments.py).
     # - `seen_at`: when a worker last confirmed that its code still defines the
     #   schedule.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)

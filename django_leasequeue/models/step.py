@@ -4,8 +4,8 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.fields import JSONTextField
+from django_leasequeue.jobs.steps.lookups import MAX_STEP_NAME_LENGTH
 from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
-from django_leasequeue.steps.lookups import MAX_STEP_NAME_LENGTH
 
 
 class Step(models.Model):

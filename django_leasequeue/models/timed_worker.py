@@ -9,7 +9,7 @@ from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeFiel
 class TimedWorker(models.Model):
     """When `runjobs --for` or RunJobsView was recently started for a selection of queues.
 
-    Such a worker has a Worker row only while it runs. See queues/timed_workers.py.
+    Such a worker has a Worker row only while it runs. See jobs/timed_workers.py.
     """
 
     # A hash of `queues` and `exclude`.

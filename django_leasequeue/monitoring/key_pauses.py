@@ -9,10 +9,10 @@ from django.db.models import Exists, F, OuterRef, Q, QuerySet
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import slots
-from django_leasequeue.concurrency.limit_keys import limit_keys_queryset
 from django_leasequeue.jobs.why.paused_keys import get_job_keys
-from django_leasequeue.live_limits.periods import find_known_periods
+from django_leasequeue.limits import slots
+from django_leasequeue.limits.limit_keys import limit_keys_queryset
+from django_leasequeue.limits.live.periods import find_known_periods
 from django_leasequeue.models import Job, LimitKey
 
 # The maximum number of pauses whose jobs are counted, oldest first, and of the index

@@ -13,14 +13,12 @@ from typing import Any, NamedTuple
 from django.db.models import ExpressionWrapper, F, QuerySet, TextField
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import (
-    Limit,
-    get_waiting_line_id,
-    parse_limits,
-    slots,
-)
-from django_leasequeue.concurrency.backlog import estimate_last_start
-from django_leasequeue.concurrency.limit_keys import (
+from django_leasequeue.conf.limits import Limit, get_waiting_line_id, parse_limits
+from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
+from django_leasequeue.fields import decode_json_column
+from django_leasequeue.limits import slots
+from django_leasequeue.limits.backlog import estimate_last_start
+from django_leasequeue.limits.limit_keys import (
     ATTACHED_KEY_LIMIT,
     FOREVER,
     IS_ACTIVE,
@@ -30,15 +28,13 @@ from django_leasequeue.concurrency.limit_keys import (
     is_attached,
     limit_keys_queryset,
 )
-from django_leasequeue.concurrency.line_rows import USED_AT_PRECISION_MICROS
-from django_leasequeue.concurrency.window import (
+from django_leasequeue.limits.line_rows import USED_AT_PRECISION_MICROS
+from django_leasequeue.limits.live.task_keys import get_task_names
+from django_leasequeue.limits.window import (
     MICROS_PER_SECOND,
     RateWindow,
     datetime_to_micros,
 )
-from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
-from django_leasequeue.fields import decode_json_column
-from django_leasequeue.live_limits.task_keys import get_task_names
 from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.monitoring.current import scan_running_jobs
 from django_leasequeue.states import Blocked, Status

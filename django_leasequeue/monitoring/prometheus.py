@@ -18,13 +18,13 @@ from prometheus_client.registry import Collector
 
 from django_leasequeue import db
 from django_leasequeue.db import routing
+from django_leasequeue.jobs.thread_usage import sum_thread_usage
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.limit_usage import read_limits
 from django_leasequeue.monitoring.problems import old_snapshots
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.run_stats import BUCKET_BOUNDS, RunStats
 from django_leasequeue.outcomes import OUTCOME_NAMES
-from django_leasequeue.queues.thread_usage import sum_thread_usage
 from django_leasequeue.tasks import registry as task_registry
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

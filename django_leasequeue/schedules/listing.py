@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from django.db.models import QuerySet
 
+from django_leasequeue.conf import schedule_times
+from django_leasequeue.conf.schedule_times import ScheduleTimes
+from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Schedule
-from django_leasequeue.schedules import firing, times
-from django_leasequeue.schedules.times import ScheduleTimes
 from django_leasequeue.tasks import registry
 
 
@@ -79,11 +80,11 @@ def preview(
     ticks: ScheduleTimes, zone: str, after: datetime, count: int
 ) -> Iterator[Firing]:
     """Yield a schedule's next `count` run times. Raise ValueError for an unknown time zone."""
-    zone_info = times.get_time_zone(zone)
+    zone_info = schedule_times.get_time_zone(zone)
     for tick in islice(ticks.after(after), count):
         try:
             local = tick.astimezone(zone_info)
-            changes = times.is_dst_change_day(tick, zone_info)
+            changes = schedule_times.is_dst_change_day(tick, zone_info)
         except OverflowError:  # The time is past datetime.max.
             return
         yield Firing(tick, local, changes)

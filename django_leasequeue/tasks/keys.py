@@ -17,13 +17,13 @@ from enum import Enum
 from string import Formatter
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from django_leasequeue.concurrency import Concurrency, Rate
-from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH, Dedup
-from django_leasequeue.shares import Share
+from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH, Dedup
+from django_leasequeue.conf.limits import Concurrency, Rate
+from django_leasequeue.conf.share import Share
 from django_leasequeue.tasks.values.conversion import mark_without_annotations
 from django_leasequeue.tasks.values.rows import RowReference
-from django_leasequeue.typed_json import SCALAR_CLASSES
 from django_leasequeue.utils import user_code
+from django_leasequeue.utils.typed_json import SCALAR_CLASSES
 
 if TYPE_CHECKING:
     from django_leasequeue.tasks.options import TaskOptions

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from django_leasequeue.clock import Inherit
 from django_leasequeue.conf import conf
-from django_leasequeue.dedup import Dedup
-from django_leasequeue.shares import Share
+from django_leasequeue.conf.dedup import Dedup
+from django_leasequeue.conf.share import Share
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
     DEFAULT_OPTION_VALUES,

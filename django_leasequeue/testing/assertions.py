@@ -15,9 +15,9 @@ from django_leasequeue.jobs.dispatch.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Snoozed
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.tasks.values.conversion import mark_without_annotations
 from django_leasequeue.testing.faults import simulate_crash

@@ -12,11 +12,11 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.lease_guard import row_with_claim_token
 from django_leasequeue.models import Job
 from django_leasequeue.states import StepKind
-from django_leasequeue.steps.run.loops import ResumableLoop
-from django_leasequeue.steps.run.waits import Wait, clean_end
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing import faults
 from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.steps.loops import ResumableLoop
+from django_leasequeue.worker.steps.waits import Wait, clean_end
 
 # Without a limit, a task that polls and sleeps forever would hang the test.
 MAX_SKIPPED_SLEEPS = 1000

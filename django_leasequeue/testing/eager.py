@@ -16,9 +16,9 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
 from django_leasequeue.models.line import WaitingLine
 from django_leasequeue.outcomes import Failed, Snoozed
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.testing.run_jobs import (
     WORKER_NAME,
     InlineWorker,
@@ -27,7 +27,7 @@ from django_leasequeue.testing.run_jobs import (
 )
 from django_leasequeue.testing.transactions import hide_caller_transactions
 from django_leasequeue.worker.connections.job_connections import keep_caller_sessions
-from django_leasequeue.worker.patches.install import install_patches_for_test
+from django_leasequeue.worker.run.install_patches import install_patches_for_test
 
 # The maximum number of runs in a row that each cause the next one, by a dispatch, a
 # retry or a snooze. Without a limit, a task that reschedules itself would hang the test.

@@ -9,7 +9,8 @@ from django.db import DatabaseError, connections, transaction
 from django.test import TestCase
 
 from django_leasequeue import db
-from django_leasequeue.private_api.transactions import (
+from django_leasequeue.utils.caller_warnings import warn_at_caller
+from django_leasequeue.utils.private_api.transactions import (
     get_atomic_depth,
     get_on_commit_entries,
     is_test_case_atomic_block,
@@ -17,7 +18,6 @@ from django_leasequeue.private_api.transactions import (
     needs_rollback,
     set_needs_rollback,
 )
-from django_leasequeue.utils.caller_warnings import warn_at_caller
 
 _SAVEPOINT_PATTERN = re.compile(r"\b(RELEASE |ROLLBACK TO )?SAVEPOINT\b", re.IGNORECASE)
 _WRITE_PATTERN = re.compile(r"\b(INSERT|(?<!FOR )UPDATE|DELETE)\s", re.IGNORECASE)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from django_leasequeue.queues.timed_workers import record_start
+from django_leasequeue.jobs.timed_workers import record_start
 from django_leasequeue.worker.connections.statement_timeout import (
     temporary_statement_timeout,
 )

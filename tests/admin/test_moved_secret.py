@@ -8,8 +8,8 @@ from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_leasequeue import Cancel, Dedup, every
+from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
 from tests.admin.pages import get_job_page, page
 from tests.admin.schedules.test_schedule_admin import schedule_form_data

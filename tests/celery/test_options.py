@@ -17,9 +17,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from django_leasequeue import Concurrency, Dedup, Rate, Share
 from django_leasequeue.contrib.celery import registration
 from django_leasequeue.models import Job, LimitKey
-from django_leasequeue.monitoring import tracing
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker import tracing
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, fail, retry_until, total
 from tests.support.job_rows import claim, temporary_task

@@ -19,9 +19,9 @@ from django_leasequeue.checks.servers import check_group_replication
 from django_leasequeue.db import errors
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.jobs.leases import lease
+from django_leasequeue.jobs.steps import records
 from django_leasequeue.models import Job, Step
 from django_leasequeue.states import Blocked
-from django_leasequeue.steps import records
 from django_leasequeue.testing import run_jobs
 from tests.support.databases import group_replication, private_server
 from tests.support.helpers import eventually

@@ -9,13 +9,14 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import db
+from django_leasequeue.jobs import thread_usage
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring.health import Limits, health
-from django_leasequeue.queues import thread_usage
+from django_leasequeue.worker.chores import heartbeat
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
-from django_leasequeue.worker.supervisor import child_process, heartbeat
+from django_leasequeue.worker.supervisor import child_process
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
 from tests.support.factories import make_worker

@@ -42,7 +42,7 @@ import os, signal, django
 django.setup()
 import tests.tasks
 from django_leasequeue import db
-from django_leasequeue.schedules.scheduler import Scheduler
+from django_leasequeue.worker.chores.scheduler import Scheduler
 db.bulk_update_by_id = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 Scheduler("default")._poll_schedules()
 """

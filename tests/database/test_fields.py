@@ -23,11 +23,11 @@ from django.utils import timezone
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.db.timestamps import parse_db_datetime, preserve_fold
 from django_leasequeue.fields import BrokenJSON, UTCDateTimeField
+from django_leasequeue.jobs.steps.open_steps import advance_sleep
+from django_leasequeue.jobs.steps.records import read_records
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import RetryLater
-from django_leasequeue.queues.queue_selection import QueueSelection
-from django_leasequeue.steps.open_steps import advance_sleep
-from django_leasequeue.steps.records import read_records
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, new_connection
 from tests.support.job_rows import claim

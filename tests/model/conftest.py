@@ -2,8 +2,8 @@ from math import inf
 
 import pytest
 
-from django_leasequeue.steps.run import loops
 from django_leasequeue.tasks import registry
+from django_leasequeue.worker.steps import loops
 from tests.model import driver
 
 

@@ -17,7 +17,7 @@ from django.db import OperationalError, connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.model.comparison import (
     SECONDS_PER_STEP,
     Comparison,

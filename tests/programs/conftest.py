@@ -2,7 +2,7 @@ from math import inf
 
 import pytest
 
-from django_leasequeue.steps.run import loops
+from django_leasequeue.worker.steps import loops
 from tests.programs.execution import MAX_RUNS
 
 

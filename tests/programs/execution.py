@@ -16,8 +16,8 @@ from django.utils import timezone
 from django_leasequeue import Retry, task
 from django_leasequeue.exceptions import SignalRefused, SignalTimeout
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.testing import (
     moving_clock,
     simulate_crash,

@@ -14,8 +14,8 @@ from django_leasequeue.jobs.leases.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.settings import USES_PSYCOPG2
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, new_connection, paused

@@ -6,7 +6,7 @@ from django_leasequeue import Concurrency, Rate, clock
 from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.worker.chores.limit_updater import LimitUpdater
 from tests.support.job_rows import WORKER
 from tests.support.workers import options as make_options

@@ -9,7 +9,7 @@ from django.db import connection, transaction
 from django_leasequeue import db
 from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.helpers import new_connection
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)

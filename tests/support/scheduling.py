@@ -6,8 +6,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import every
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Duty, Job, Schedule
-from django_leasequeue.schedules import firing
 from tests import tasks
 
 SECOND = timedelta(seconds=1)

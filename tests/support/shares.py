@@ -3,8 +3,8 @@
 from django.db.models import QuerySet
 
 from django_leasequeue import Share
+from django_leasequeue.limits.shares.sweep import Sweeper
 from django_leasequeue.models import Job
-from django_leasequeue.shares.sweep import Sweeper
 from tests.support.job_rows import claim, ids, settle_with_retry
 from tests.tasks import add
 

@@ -11,12 +11,12 @@ from unittest import mock
 
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import runner
+from django_leasequeue.worker.run.connection_threads import DatabaseThreadPool
 
 TASK_NAME = "tests.made"
 WORKER = "host:1"

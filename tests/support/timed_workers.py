@@ -5,9 +5,9 @@ import json
 from django.test import RequestFactory
 
 from django_leasequeue import db
+from django_leasequeue.jobs.timed_workers import record_start
 from django_leasequeue.models import TimedWorker
-from django_leasequeue.queues.queue_selection import QueueSelection
-from django_leasequeue.queues.timed_workers import record_start
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.views import RunJobsView
 
 TOKEN = "a token of the cron service"

@@ -10,9 +10,9 @@ from uuid import UUID
 from django.db.models import F, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import slots
 from django_leasequeue.jobs.rows import row_updates
 from django_leasequeue.jobs.rows.columns import JobColumns
+from django_leasequeue.limits import slots
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
 

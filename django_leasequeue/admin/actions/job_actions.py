@@ -68,17 +68,17 @@ from django_leasequeue.jobs.actions.shown_states import (
 from django_leasequeue.jobs.actions.wording import only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
-from django_leasequeue.models import Job
-from django_leasequeue.states import FINAL, Status
-from django_leasequeue.steps.reports import describe_loops
-from django_leasequeue.steps.resuming import (
+from django_leasequeue.jobs.steps.reports import describe_loops
+from django_leasequeue.jobs.steps.resuming import (
     list_completed_step_names,
     list_jobs_with_steps,
 )
+from django_leasequeue.jobs.workflows import dependencies, followers
+from django_leasequeue.jobs.workflows.resume_warnings import get_resume_warnings
+from django_leasequeue.models import Job
+from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.refusals import describe_refusal
-from django_leasequeue.workflows import dependencies, followers
-from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
 # A larger selection is confirmed in parts of this size, so that no request times out. It
 # equals the size limit of the job list.

@@ -35,6 +35,8 @@ from django_leasequeue.admin.queues.queue_admin import (
 )
 from django_leasequeue.admin.queues.queue_rows import build_queue_rows
 from django_leasequeue.admin.workers import WORKER_STATE_LABELS, render_served_queues
+from django_leasequeue.conf.schedule_times import CRON
+from django_leasequeue.jobs.thread_usage import format_thread_usage, sum_thread_usage
 from django_leasequeue.jobs.why.obstacles import ALL_BLOCKED
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
@@ -53,8 +55,6 @@ from django_leasequeue.monitoring import (
 from django_leasequeue.monitoring.errors.error_candidates import count_retrying_jobs
 from django_leasequeue.monitoring.runs.run_counts import read_task_stats
 from django_leasequeue.monitoring.runs.run_stats import RunStats
-from django_leasequeue.queues.thread_usage import format_thread_usage, sum_thread_usage
-from django_leasequeue.schedules.times import CRON
 from django_leasequeue.states import Status
 from django_leasequeue.utils.time_formats import (
     format_duration,

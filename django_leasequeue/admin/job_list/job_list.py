@@ -32,10 +32,10 @@ from django_leasequeue.admin.job_list.job_range import (
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.jobs.why.obstacles import PendingState
+from django_leasequeue.limits.queue_pauses import PausedQueues
 from django_leasequeue.models import Job, LimitKey, Queue
-from django_leasequeue.private_api.querysets import get_ordering
-from django_leasequeue.queues.queue_pauses import PausedQueues
 from django_leasequeue.states import Status
+from django_leasequeue.utils.private_api.querysets import get_ordering
 
 # Names of the job list's query parameters:
 #

@@ -25,6 +25,7 @@ from django_leasequeue.jobs.why.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
+from django_leasequeue.limits.queue_pauses import PausedQueues
 from django_leasequeue.models import GroupWait, Job, LimitKey, Queue
 from django_leasequeue.monitoring.backlog import sample_pending_ids
 from django_leasequeue.monitoring.errors.error_candidates import (
@@ -32,7 +33,6 @@ from django_leasequeue.monitoring.errors.error_candidates import (
     find_pending_jobs,
 )
 from django_leasequeue.monitoring.errors.error_groups import MAX_EXAMINED_JOBS
-from django_leasequeue.queues.queue_pauses import PausedQueues
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.utils.parsing import parse_time
 

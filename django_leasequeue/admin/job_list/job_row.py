@@ -14,10 +14,10 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY, render_time_tag
 from django_leasequeue.admin.job_list.short_arguments import load_short_arguments
-from django_leasequeue.concurrency.limit_keys import get_task_key
-from django_leasequeue.dedup import job_has_expired
+from django_leasequeue.conf.dedup import job_has_expired
 from django_leasequeue.history import get_run_duration
 from django_leasequeue.jobs.errors.error_filter import read_last_errors
+from django_leasequeue.jobs.steps.reports import remove_kind_prefix
 from django_leasequeue.jobs.why.causes import get_last_error, summarize_error
 from django_leasequeue.jobs.why.obstacles import (
     Obstacle,
@@ -27,11 +27,11 @@ from django_leasequeue.jobs.why.obstacles import (
     is_retrying,
 )
 from django_leasequeue.jobs.why.paused_keys import find_paused_keys, hide_attached_key
-from django_leasequeue.live_limits.task_keys import get_task_keys
+from django_leasequeue.limits.limit_keys import get_task_key
+from django_leasequeue.limits.live.task_keys import get_task_keys
+from django_leasequeue.limits.queue_pauses import PausedQueues
 from django_leasequeue.models import Job, Queue, Worker
-from django_leasequeue.queues.queue_pauses import PausedQueues
 from django_leasequeue.states import Status
-from django_leasequeue.steps.reports import remove_kind_prefix
 from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER
 from django_leasequeue.utils.time_formats import format_local_time
 

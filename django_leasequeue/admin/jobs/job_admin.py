@@ -64,18 +64,20 @@ from django_leasequeue.admin.workflows.group_page import GroupPageAdmin
 from django_leasequeue.admin.workflows.job_resume import JobResumeAdmin
 from django_leasequeue.admin.workflows.workflow_page import WorkflowPageAdmin
 from django_leasequeue.db.transactions import never_atomic
+from django_leasequeue.jobs.steps.reports import current_wait_expression
 from django_leasequeue.jobs.why.causes import get_diagnostics_annotations
+from django_leasequeue.jobs.workflows import dependencies
+from django_leasequeue.jobs.workflows.followers import CancelledDependentJobs
+from django_leasequeue.limits.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.models import Job
-from django_leasequeue.private_api.querysets import has_filters
-from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
+from django_leasequeue.monitoring.workflows.workflow_graph import (
+    is_in_workflow_condition,
+)
 from django_leasequeue.states import AWAITING_GROUP_STATES
-from django_leasequeue.steps.reports import current_wait_expression
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.names import apply_names
 from django_leasequeue.utils import time_formats
-from django_leasequeue.workflows import dependencies
-from django_leasequeue.workflows.followers import CancelledDependentJobs
-from django_leasequeue.workflows.reports.workflow_graph import is_in_workflow_condition
+from django_leasequeue.utils.private_api.querysets import has_filters
 
 STATUS_FIELD = display.make_row_display(Job, "status", job_row.render_status)
 TASK_FIELD = display.make_field_display(Job, "task", job_row.render_task)

@@ -30,13 +30,19 @@ from django_leasequeue.admin.sentence_links import (
     render_sentence,
     render_worker_name,
 )
-from django_leasequeue.concurrency import slots
-from django_leasequeue.dedup import (
+from django_leasequeue.conf.dedup import (
     annotate_dedup_window_and_expiry,
     holds_dedup_id,
     job_has_expired,
 )
 from django_leasequeue.jobs.errors.stored_logs import LOG_KEYS
+from django_leasequeue.jobs.steps.reports import (
+    MAX_STEP_RESULT_CHARS,
+    count_failed_steps,
+    describe_step_state,
+    is_unreceived_signal,
+    remove_kind_prefix,
+)
 from django_leasequeue.jobs.why.causes import (
     CauseKind,
     JobDiagnostics,
@@ -44,21 +50,15 @@ from django_leasequeue.jobs.why.causes import (
 )
 from django_leasequeue.jobs.why.sentences import Sentence
 from django_leasequeue.jobs.why.why import explain_job
+from django_leasequeue.jobs.workflows import dependencies
+from django_leasequeue.limits import slots
 from django_leasequeue.models import GroupWait, Job, Schedule, Step
 from django_leasequeue.states import FINAL, Status, StepKind
-from django_leasequeue.steps.reports import (
-    MAX_STEP_RESULT_CHARS,
-    count_failed_steps,
-    describe_step_state,
-    is_unreceived_signal,
-    remove_kind_prefix,
-)
 from django_leasequeue.tasks import origins
 from django_leasequeue.utils.time_formats import format_local_time, format_seconds
-from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
-    from django_leasequeue.steps.reports import StepWithResultPrefix
+    from django_leasequeue.jobs.steps.reports import StepWithResultPrefix
 
 # Keys of an error entry that get special formatting. Any other keys are shown as JSON,
 # since another program may have written the entry.

@@ -26,10 +26,13 @@ from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.jobs.dispatch.immediate import continue_if_immediate
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS
 from django_leasequeue.jobs.rows.identity import get_job_lookup_kwargs
+from django_leasequeue.jobs.steps.lookups import MAX_PREFIXED_NAME_LENGTH
+from django_leasequeue.jobs.steps.reports import (
+    load_awaited_signals,
+    remove_kind_prefix,
+)
+from django_leasequeue.jobs.steps.send_signal import send_signal
 from django_leasequeue.states import FINAL, StepKind
-from django_leasequeue.steps.lookups import MAX_PREFIXED_NAME_LENGTH
-from django_leasequeue.steps.reports import load_awaited_signals, remove_kind_prefix
-from django_leasequeue.steps.send_signal import send_signal
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.utils.parsing import parse_json

@@ -6,8 +6,8 @@ from typing import Any
 from django.http import HttpRequest
 
 from django_leasequeue.admin.base import get_admin_url, get_job_table, user_has_perm
-from django_leasequeue.concurrency.limit_keys import TASK_KEY_PREFIX, read_active_rows
-from django_leasequeue.live_limits.task_keys import get_task_keys
+from django_leasequeue.limits.limit_keys import TASK_KEY_PREFIX, read_active_rows
+from django_leasequeue.limits.live.task_keys import get_task_keys
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 
 

@@ -33,10 +33,10 @@ from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.pauses import PauseDetailsForm, pause_each
 from django_leasequeue.admin.queues import queue_rows
 from django_leasequeue.db.queries.bounded_reads import get_distinct_values
+from django_leasequeue.limits.queue_pauses import IS_PAUSED, describe_global_pause
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.models.queue import read_queue_rows
-from django_leasequeue.queues.queue_pauses import IS_PAUSED, describe_global_pause
-from django_leasequeue.queues.queue_selection import (
+from django_leasequeue.tasks.queue_selection import (
     get_declared_queues,
     get_unknown_queue_warnings,
 )

@@ -11,6 +11,7 @@ from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder
 from django_leasequeue.db import routing
+from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.jobs.why.obstacles import ALL_BLOCKED
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring import MAX_JOB_COUNT, QueueFigures
@@ -20,7 +21,6 @@ from django_leasequeue.monitoring.current import (
     read_queues,
     read_workers,
 )
-from django_leasequeue.queues.timed_workers import get_timed_workers
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status
 from django_leasequeue.utils.time_formats import format_duration, format_local_time
 

@@ -15,23 +15,30 @@ from django.utils.crypto import salted_hmac
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue import typed_json
 from django_leasequeue.admin import hidden_data
 from django_leasequeue.admin.actions.change_form import JSONField
 from django_leasequeue.admin.base import discover_tasks
+from django_leasequeue.conf.schedule_times import (
+    CRON,
+    expand_cron_shortcut,
+    get_time_zone,
+)
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import EndRun, UndiscoverableTask, UnknownTask
+from django_leasequeue.jobs.schedules import editing, firing
+from django_leasequeue.jobs.schedules.arguments import add_names, get_error_redactor
+from django_leasequeue.jobs.schedules.warnings import (
+    reject_mistakes,
+    reject_padded_name,
+)
 from django_leasequeue.models import Schedule
-from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.arguments import add_names, get_error_redactor
 from django_leasequeue.schedules.declarations import get_definition_digest
-from django_leasequeue.schedules.times import CRON, expand_cron_shortcut, get_time_zone
-from django_leasequeue.schedules.warnings import reject_mistakes, reject_padded_name
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import get_manual_tasks
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.bidi import escape_bidi_controls
 from django_leasequeue.utils.parsing import (
     reject_ambiguous_day_month,

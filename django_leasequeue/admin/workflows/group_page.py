@@ -21,11 +21,11 @@ from django_leasequeue.admin.workflows.workflow_picture import (
     render_workflow,
     render_workflow_progress,
 )
+from django_leasequeue.monitoring.workflows import group_list
+from django_leasequeue.monitoring.workflows.workflow_stages import get_workflow
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import CELERY_PREFIX, MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.utils.time_formats import format_local_time
-from django_leasequeue.workflows.reports import group_list
-from django_leasequeue.workflows.reports.workflow_stages import get_workflow
 
 
 class GroupPageAdmin(JobResumeAdmin):

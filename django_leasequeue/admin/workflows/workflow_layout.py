@@ -12,8 +12,8 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from django_leasequeue.monitoring.workflows.workflow_stages import Box, Row
 from django_leasequeue.states import Status
-from django_leasequeue.workflows.reports.workflow_stages import Box, Row
 
 BOX_WIDTH, LANE_WIDTH = 168, 4
 COLUMN_GAP, ROW_GAP = 12, 34

@@ -27,21 +27,21 @@ from django_leasequeue.admin.workflows.workflow_picture import (
     render_workflow,
     render_workflow_progress,
 )
+from django_leasequeue.jobs.workflows.dependencies import REMOVED_STATUS
+from django_leasequeue.jobs.workflows.resume_plan import Workflow
 from django_leasequeue.models import Job
-from django_leasequeue.states import Status
-from django_leasequeue.workflows.dependencies import REMOVED_STATUS
-from django_leasequeue.workflows.reports.workflow_graph import (
+from django_leasequeue.monitoring.workflows.workflow_graph import (
     Node,
     SearchLimits,
     WorkflowGraph,
     read_workflow_graph,
 )
-from django_leasequeue.workflows.reports.workflow_stages import (
+from django_leasequeue.monitoring.workflows.workflow_stages import (
     FoldedWorkflow,
     get_exception_classes,
     get_workflow,
 )
-from django_leasequeue.workflows.resume_plan import Workflow
+from django_leasequeue.states import Status
 
 # A job's page only links to a workflow that exceeds these limits.
 JOB_PAGE_LIMITS = SearchLimits(

@@ -17,11 +17,11 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import get_admin_url
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
 from django_leasequeue.admin.workflows.workflow_layout import LEFT_MARGIN, lay_out
+from django_leasequeue.jobs.workflows.dependencies import REMOVED_STATUS
+from django_leasequeue.monitoring.workflows.group_list import STATUS_ORDER
+from django_leasequeue.monitoring.workflows.workflow_graph import Node
+from django_leasequeue.monitoring.workflows.workflow_stages import Box, FoldedWorkflow
 from django_leasequeue.states import Status
-from django_leasequeue.workflows.dependencies import REMOVED_STATUS
-from django_leasequeue.workflows.reports.group_list import STATUS_ORDER
-from django_leasequeue.workflows.reports.workflow_graph import Node
-from django_leasequeue.workflows.reports.workflow_stages import Box, FoldedWorkflow
 
 # The height of a line of text in a box, and of the box's padding and border, as in the CSS.
 LINE_HEIGHT, BOX_FRAME_HEIGHT = 17, 12

@@ -16,8 +16,11 @@ from django.db.models import Expression, Model, OuterRef, QuerySet, Subquery
 from django_leasequeue.db.index_hints import force_index
 from django_leasequeue.db.meta import get_column
 from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
-from django_leasequeue.private_api.querysets import compile_select, with_table_hint
 from django_leasequeue.states import Blocked, Status
+from django_leasequeue.utils.private_api.querysets import (
+    compile_select,
+    with_table_hint,
+)
 
 # Maximum number of SELECTs in one UNION. SQLite allows 500.
 MAX_UNION_SELECTS = 200

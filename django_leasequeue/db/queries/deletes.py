@@ -49,8 +49,8 @@ from django_leasequeue.db.transactions import (
     atomic_with_lock_timeout,
     limit_mysql_timeout,
 )
-from django_leasequeue.private_api.framework import has_receivers
-from django_leasequeue.private_api.querysets import raw_delete
+from django_leasequeue.utils.private_api.framework import has_receivers
+from django_leasequeue.utils.private_api.querysets import raw_delete
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

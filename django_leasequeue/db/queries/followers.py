@@ -2,7 +2,7 @@
 
 It handles the usual case, a follower with a few predecessors that have all succeeded,
 and never waits for a follower's lock. It only reports that other followers remain;
-workflows/followers.py decides about those after the commit.
+jobs/workflows/followers.py decides about those after the commit.
 
 Two races need care:
 

@@ -14,7 +14,7 @@ from django_leasequeue.db.errors import is_lock_timeout, is_transient
 from django_leasequeue.db.queries.inserts import instance_from_values
 from django_leasequeue.db.transactions import limit_busy_timeout
 from django_leasequeue.db.vendors.statements import get_job_statements
-from django_leasequeue.private_api.querysets import get_select_columns
+from django_leasequeue.utils.private_api.querysets import get_select_columns
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

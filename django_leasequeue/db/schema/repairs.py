@@ -16,7 +16,7 @@ from django_leasequeue.db.schema.definitions import drop_index_sql
 from django_leasequeue.db.schema.migration_locks import with_short_waits
 from django_leasequeue.db.schema.token_index import index_tokens_sql
 from django_leasequeue.db.snapshots.stamps import create_stamps_sql
-from django_leasequeue.private_api.framework import (
+from django_leasequeue.utils.private_api.framework import (
     get_builtin_schema_editor,
     get_model_indexes_sql,
 )

@@ -24,8 +24,11 @@ from django.db import NotSupportedError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue import clock
-from django_leasequeue.private_api.connections import get_execute_wrappers, wrap_cursor
-from django_leasequeue.private_api.postgresql import create_server_binding_cursor
+from django_leasequeue.utils.private_api.connections import (
+    get_execute_wrappers,
+    wrap_cursor,
+)
+from django_leasequeue.utils.private_api.postgresql import create_server_binding_cursor
 
 # Number of executions after which a statement is prepared. Preparing costs an extra round trip.
 _PREPARE_THRESHOLD = 2

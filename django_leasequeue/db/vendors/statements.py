@@ -12,7 +12,7 @@ from django_leasequeue.db.vendors.base import BaseJobStatements
 from django_leasequeue.db.vendors.mysql import MySQLStatements
 from django_leasequeue.db.vendors.postgresql import PostgreSQLStatements
 from django_leasequeue.db.vendors.sqlite import SQLiteStatements
-from django_leasequeue.private_api.querysets import compile_select
+from django_leasequeue.utils.private_api.querysets import compile_select
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

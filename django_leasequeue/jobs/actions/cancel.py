@@ -18,7 +18,7 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import get_concurrency_keys, slots
+from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import deferred_writes
@@ -39,8 +39,9 @@ from django_leasequeue.jobs.rows.row_updates import (
     CLEAR_RERUN_REQUEST,
     build_cancelled_columns,
 )
+from django_leasequeue.jobs.workflows.dependencies import UNFINISHED_STATUSES
+from django_leasequeue.limits import slots
 from django_leasequeue.states import Status
-from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

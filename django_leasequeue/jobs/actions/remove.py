@@ -7,7 +7,7 @@ small batches. An index lists the jobs in that order.
 Each batch is read without a lock, then deleted by primary key in a short transaction,
 so several processes can prune concurrently. A job is kept if it is locked, was just
 retried, is needed by a job that depends on it, or must block duplicates for a while
-longer. workflows/retention.py finds the jobs that a resume or a group still needs.
+longer. jobs/workflows/retention.py finds the jobs that a resume or a group still needs.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import get_concurrency_keys, slots
+from django_leasequeue.conf.dedup import no_dedup_window_condition
+from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.conf.settings import RetentionRule
-from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.actions.stored_retention import get_retention
@@ -32,9 +32,10 @@ from django_leasequeue.jobs.rows.batching import (
     merge_batch_results,
     sorted_id_batches,
 )
+from django_leasequeue.jobs.workflows import dependencies, removed_members
+from django_leasequeue.jobs.workflows.retention import NeededJobFinder
+from django_leasequeue.limits import slots
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.workflows import dependencies, removed_members
-from django_leasequeue.workflows.retention import NeededJobFinder
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -30,8 +30,9 @@ from typing import TYPE_CHECKING, TypeAlias
 from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db, dedup
-from django_leasequeue.dedup import DispatchOutcome
+from django_leasequeue import clock, db
+from django_leasequeue.conf import dedup
+from django_leasequeue.conf.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.jobs.dispatch import conflicts, duplicates
 from django_leasequeue.jobs.dispatch.duplicates import JobsByDedupKey
@@ -39,9 +40,9 @@ from django_leasequeue.jobs.dispatch.insert import (
     insert,
     insert_jobs_with_related_rows,
 )
-from django_leasequeue.private_api.transactions import needs_rollback
+from django_leasequeue.jobs.workflows import dependencies
 from django_leasequeue.tasks.job_spec import DedupKey, JobPositionInBatch, PreparedJob
-from django_leasequeue.workflows import dependencies
+from django_leasequeue.utils.private_api.transactions import needs_rollback
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper

@@ -13,8 +13,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
+from django_leasequeue.conf.dedup import DispatchOutcome
 from django_leasequeue.db import routing
-from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.dispatch.dedup_pass import (
     JobAndOutcome,
@@ -25,12 +25,12 @@ from django_leasequeue.jobs.dispatch.insert import (
     insert_jobs_with_related_rows,
     insert_series,
 )
-from django_leasequeue.private_api.framework import has_receivers
+from django_leasequeue.jobs.workflows import dependencies
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.tasks.series import JobSeries
 from django_leasequeue.utils.loggers import PackageLogger
-from django_leasequeue.workflows import dependencies
+from django_leasequeue.utils.private_api.framework import has_receivers
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

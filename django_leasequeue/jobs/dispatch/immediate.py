@@ -19,11 +19,11 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.dedup import DispatchOutcome
-from django_leasequeue.private_api.transactions import is_test_case_atomic_block
+from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue.jobs.workflows import dependencies
 from django_leasequeue.states import Blocked
 from django_leasequeue.utils.caller_warnings import warn_at_caller
-from django_leasequeue.workflows import dependencies
+from django_leasequeue.utils.private_api.transactions import is_test_case_atomic_block
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -20,7 +20,7 @@ from django.db.models import BigIntegerField, QuerySet
 from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import get_concurrency_keys, slots
+from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import deferred_writes, events, row_updates
@@ -30,9 +30,10 @@ from django_leasequeue.jobs.rows.batching import (
     sorted_id_batches,
     split_into_batches,
 )
+from django_leasequeue.jobs.workflows.dependencies import UNFINISHED_STATUSES
+from django_leasequeue.limits import slots
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
-from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import QuerySet
 
 from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.workflows import dependencies
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
-from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

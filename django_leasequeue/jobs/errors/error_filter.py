@@ -32,10 +32,10 @@ from django_leasequeue.jobs.errors.error_places import (
 )
 from django_leasequeue.jobs.errors.hidden_values import read_redactions
 from django_leasequeue.jobs.rows.batching import split_into_batches
+from django_leasequeue.jobs.steps.reports import has_open_steps_expression
 from django_leasequeue.jobs.why.causes import get_last_error
-from django_leasequeue.shares.due_times import DUE_AT
+from django_leasequeue.limits.shares.due_times import DUE_AT
 from django_leasequeue.states import Status
-from django_leasequeue.steps.reports import has_open_steps_expression
 from django_leasequeue.utils.time_formats import parse_aware_datetime
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf import conf
+from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.jobs.actions.selection import JobSelection, split_by_status
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows import deferred_writes
@@ -33,6 +33,7 @@ from django_leasequeue.jobs.rows.row_updates import (
     defer_reruns,
     get_requests_during_run,
 )
+from django_leasequeue.limits import slots
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import get_concurrency_keys, slots
+from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.actions.action_log import log_job_changes
 from django_leasequeue.jobs.rows.row_updates import (
@@ -18,8 +18,9 @@ from django_leasequeue.jobs.rows.row_updates import (
     build_release_columns,
     defer_reruns,
 )
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.limits import slots
 from django_leasequeue.states import Status
+from django_leasequeue.tasks.queue_selection import QueueSelection
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -31,7 +31,7 @@ from django.db import connections
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.private_api.transactions import (
+from django_leasequeue.utils.private_api.transactions import (
     get_on_commit_callbacks,
     will_commit_on_exit,
 )

@@ -25,20 +25,20 @@ from django.db.models import (
 from django.db.models.functions import Concat, Length, Replace
 from django.db.models.lookups import LessThan
 
-from django_leasequeue.concurrency import (
+from django_leasequeue.conf.limits import (
     Limit,
     get_job_limits,
     get_waiting_line_id,
     limits_to_column_values,
 )
-from django_leasequeue.concurrency.limit_keys import (
+from django_leasequeue.limits.limit_keys import (
     IS_PAUSED,
     HasTaskAndLimits,
     LimitsInForce,
     get_own_limits,
     limit_keys_queryset,
 )
-from django_leasequeue.live_limits.task_keys import get_task_keys, get_task_names
+from django_leasequeue.limits.live.task_keys import get_task_keys, get_task_names
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
 

@@ -16,16 +16,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import (
-    Limit,
-    backlog,
-    line_rows,
-    parse_limits,
-    slots,
-)
+from django_leasequeue.conf.limits import Limit, parse_limits
 from django_leasequeue.db.claim_order import due_earlier_condition
 from django_leasequeue.jobs.errors.error_list import UNKNOWN_TASK_CLASS_PATH
 from django_leasequeue.jobs.rows import events
+from django_leasequeue.jobs.steps.causes import explain_open_steps, explain_waits
+from django_leasequeue.jobs.thread_usage import describe_halt
 from django_leasequeue.jobs.why.causes import (
     Cause,
     CauseKind,
@@ -41,15 +37,14 @@ from django_leasequeue.jobs.why.causes import (
 from django_leasequeue.jobs.why.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.why.paused_keys import get_throttles, has_paused_key
 from django_leasequeue.jobs.why.sentences import Sentence
-from django_leasequeue.live_limits.task_keys import find_task_runs, get_task_keys
-from django_leasequeue.queues.queue_pauses import describe_global_pause
-from django_leasequeue.queues.thread_usage import describe_halt
-from django_leasequeue.shares.due_times import get_due_time
+from django_leasequeue.jobs.workflows import followers
+from django_leasequeue.jobs.workflows.dependencies import REMOVED_STATUS
+from django_leasequeue.limits import backlog, line_rows, slots
+from django_leasequeue.limits.live.task_keys import find_task_runs, get_task_keys
+from django_leasequeue.limits.queue_pauses import describe_global_pause
+from django_leasequeue.limits.shares.due_times import get_due_time
 from django_leasequeue.states import FINAL, Blocked, Status
-from django_leasequeue.steps.causes import explain_open_steps, explain_waits
 from django_leasequeue.utils.time_formats import format_duration, format_local_time
-from django_leasequeue.workflows import followers
-from django_leasequeue.workflows.dependencies import REMOVED_STATUS
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, LimitKey, Queue

@@ -3,7 +3,7 @@
 from argparse import ArgumentParser
 from typing import Any
 
-from django_leasequeue.dedup import DispatchOutcome
+from django_leasequeue.conf.dedup import DispatchOutcome
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.management.arguments import (
@@ -18,10 +18,10 @@ from django_leasequeue.management.job_selection import (
 )
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import DispatchRefused, ManualTask, get_manual_task
 from django_leasequeue.tasks.origins import dispatched_by
+from django_leasequeue.tasks.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.utils.parsing import parse_json
 
 HELP = "Start a task by hand. Exits with 1 if the job is skipped as a duplicate."

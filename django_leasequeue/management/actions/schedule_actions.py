@@ -6,14 +6,17 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.concurrency import Concurrency
-from django_leasequeue.dedup import Dedup
+from django_leasequeue.conf.dedup import Dedup
+from django_leasequeue.conf.limits import Concurrency
+from django_leasequeue.conf.schedule_times import CRON
+from django_leasequeue.conf.share import Share
 from django_leasequeue.exceptions import (
     DedupConflict,
     DispatchConflict,
     UndiscoverableTask,
     UnknownTask,
 )
+from django_leasequeue.jobs.schedules.arguments import get_error_redactor
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_duration_argument,
@@ -29,10 +32,7 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
-from django_leasequeue.schedules.arguments import get_error_redactor
 from django_leasequeue.schedules.listing import get_task_label
-from django_leasequeue.schedules.times import CRON
-from django_leasequeue.shares import Share
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.recurrence import cron, every

@@ -22,8 +22,8 @@ from django_leasequeue.management.terminal import TerminalWriter, format_error, 
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
 from django_leasequeue.monitoring.routed_health import add_routed_queues
-from django_leasequeue.queues.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.queue_selection import get_unknown_queue_warnings
 from django_leasequeue.worker.connections.statement_timeout import (
     temporary_statement_timeout,
 )

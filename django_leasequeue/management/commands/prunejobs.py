@@ -15,7 +15,7 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.runs.run_counts import merge_worker_reports
-from django_leasequeue.queues.queue_selection import (
+from django_leasequeue.tasks.queue_selection import (
     find_unknown_queues,
     format_task_queues,
 )

@@ -6,6 +6,7 @@ from dataclasses import asdict
 from shlex import quote
 from typing import Any
 
+from django_leasequeue.jobs.workflows import groups
 from django_leasequeue.management.arguments import (
     parse_limit_argument,
     validate_utf8_argument,
@@ -15,11 +16,10 @@ from django_leasequeue.management.job_selection import (
     add_common_arguments,
     usage_error,
 )
+from django_leasequeue.monitoring.workflows import group_list
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import CELERY_PREFIX
 from django_leasequeue.utils.time_formats import format_local_time
-from django_leasequeue.workflows import groups
-from django_leasequeue.workflows.reports import group_list
 
 
 def format_counts(counts: Mapping[str, int]) -> str:

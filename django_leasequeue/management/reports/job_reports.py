@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from django.db.models import Q, QuerySet
 
-from django_leasequeue import history, typed_json
-from django_leasequeue.dedup import job_has_expired
+from django_leasequeue import history
+from django_leasequeue.conf.dedup import job_has_expired
 from django_leasequeue.fields import DATABASE_NOW, BrokenJSON, JSONTextField
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.errors.error_filter import (
@@ -25,6 +25,14 @@ from django_leasequeue.jobs.errors.hidden_values import redact_messages
 from django_leasequeue.jobs.errors.stored_logs import LOG_KEYS, format_log_lines
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.jobs.search import JobSearch, find_newest_matches
+from django_leasequeue.jobs.steps.lookups import UNRECEIVED_SIGNAL
+from django_leasequeue.jobs.steps.reports import (
+    count_failed_steps,
+    current_wait_expression,
+    describe_step_state,
+    get_steps_with_result_prefix,
+    remove_kind_prefix,
+)
 from django_leasequeue.jobs.why.causes import CauseKind, summarize_error
 from django_leasequeue.jobs.why.obstacles import (
     Obstacle,
@@ -35,6 +43,9 @@ from django_leasequeue.jobs.why.obstacles import (
     is_retrying,
 )
 from django_leasequeue.jobs.why.paused_keys import find_paused_keys, hide_attached_key
+from django_leasequeue.jobs.workflows import dependencies
+from django_leasequeue.limits.queue_pauses import PausedQueues
+from django_leasequeue.limits.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.management.arguments import (
     validate_utf8_argument,
 )
@@ -48,29 +59,19 @@ from django_leasequeue.management.job_selection import (
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.models.result_field import reading_result_column
-from django_leasequeue.queues.queue_pauses import PausedQueues
-from django_leasequeue.shares.due_times import DUE_TIME_COLUMNS
 from django_leasequeue.states import FINAL, Status, StepKind
-from django_leasequeue.steps.lookups import UNRECEIVED_SIGNAL
-from django_leasequeue.steps.reports import (
-    count_failed_steps,
-    current_wait_expression,
-    describe_step_state,
-    get_steps_with_result_prefix,
-    remove_kind_prefix,
-)
 from django_leasequeue.tasks import registry
+from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.time_formats import (
     format_duration,
     format_local_time,
     format_seconds,
     parse_aware_datetime,
 )
-from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
+    from django_leasequeue.jobs.steps.reports import StepWithResultPrefix
     from django_leasequeue.jobs.why.obstacles import JobWithCurrentWait
-    from django_leasequeue.steps.reports import StepWithResultPrefix
 
     class JobWithQueryTime(JobWithCurrentWait):
         """A job annotated with the database's time at which it was read."""

@@ -6,6 +6,11 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_leasequeue import db
+from django_leasequeue.jobs.thread_usage import (
+    ThreadUsage,
+    format_thread_usage,
+    sum_thread_usage,
+)
 from django_leasequeue.management.arguments import (
     parse_duration_argument,
     parse_limit_argument,
@@ -36,11 +41,6 @@ from django_leasequeue.monitoring.runs.task_history import (
     DAY,
     PERIODS,
     read_task_history,
-)
-from django_leasequeue.queues.thread_usage import (
-    ThreadUsage,
-    format_thread_usage,
-    sum_thread_usage,
 )
 from django_leasequeue.utils.time_formats import format_duration, format_local_time
 from django_leasequeue.worker.reporting.log import plural

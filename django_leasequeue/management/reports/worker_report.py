@@ -3,6 +3,8 @@
 from collections import Counter
 from typing import Any
 
+from django_leasequeue.jobs.thread_usage import format_thread_usage
+from django_leasequeue.jobs.timed_workers import get_timed_workers
 from django_leasequeue.management.job_selection import (
     CommandContext,
 )
@@ -10,8 +12,6 @@ from django_leasequeue.monitoring import (
     WorkerFigures,
     workers,
 )
-from django_leasequeue.queues.thread_usage import format_thread_usage
-from django_leasequeue.queues.timed_workers import get_timed_workers
 from django_leasequeue.states import Status
 from django_leasequeue.utils.time_formats import format_duration
 from django_leasequeue.worker.reporting.log import plural

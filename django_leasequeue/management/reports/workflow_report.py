@@ -11,10 +11,14 @@ from django_leasequeue.management.job_selection import (
     usage_error,
 )
 from django_leasequeue.management.reports.group_reports import format_counts
+from django_leasequeue.monitoring.workflows.workflow_graph import Node
+from django_leasequeue.monitoring.workflows.workflow_stages import (
+    Box,
+    Row,
+    get_workflow,
+)
 from django_leasequeue.states import Status
 from django_leasequeue.worker.reporting.log import plural
-from django_leasequeue.workflows.reports.workflow_graph import Node
-from django_leasequeue.workflows.reports.workflow_stages import Box, Row, get_workflow
 
 HELP = "Show the workflow of a job or group: its stages, and which jobs follow which."
 # Maximum number of a folded box's failed jobs that the text names.

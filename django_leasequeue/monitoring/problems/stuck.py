@@ -17,23 +17,19 @@ from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import LessThanOrEqual
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import (
-    Limit,
-    line_entries,
-    slots,
-    waiting_lines,
-)
-from django_leasequeue.concurrency.limit_keys import LimitsInForce, limit_keys_queryset
-from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
+from django_leasequeue.conf.limits import Limit
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.jobs.why.paused_keys import get_job_keys, get_limits_in_force
+from django_leasequeue.jobs.workflows import dependencies
+from django_leasequeue.jobs.workflows.dependencies import UNFINISHED_STATUSES
+from django_leasequeue.limits import line_entries, slots, waiting_lines
+from django_leasequeue.limits.limit_keys import LimitsInForce, limit_keys_queryset
+from django_leasequeue.limits.queue_pauses import PausedQueues, was_paused_after
+from django_leasequeue.limits.shares.due_times import DUE_AT
+from django_leasequeue.limits.window import RateWindow, datetime_to_micros
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.monitoring.current import scan_running_jobs
-from django_leasequeue.queues.queue_pauses import PausedQueues, was_paused_after
-from django_leasequeue.shares.due_times import DUE_AT
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
-from django_leasequeue.workflows import dependencies
-from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 
 # The number of rows per query when sampling an index, and the maximum number of queries per index.
 PAGE_SIZE, MAX_PAGES = 250, 4

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 from django.db.models import Model
 
-from django_leasequeue import typed_json
 from django_leasequeue.tasks.values.choices import (
     Choice,
     build_item_lookup,
@@ -28,7 +27,8 @@ from django_leasequeue.tasks.values.records import (
 )
 from django_leasequeue.tasks.values.rows import mark_row, read_row
 from django_leasequeue.tasks.values.serialization import is_str_or_int_enum
-from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue.utils import typed_json
+from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 
 T = TypeVar("T")
 # The types of enum values that are stored. A member with any other value is stored by name.

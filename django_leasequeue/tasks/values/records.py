@@ -22,7 +22,11 @@ from django.utils.functional import cached_property
 
 from django_leasequeue.tasks.values.rows import RowReference
 from django_leasequeue.tasks.values.serialization import is_pydantic_model
-from django_leasequeue.typed_json import AnnotatedValue, format_scalar, get_zone_names
+from django_leasequeue.utils.typed_json import (
+    AnnotatedValue,
+    format_scalar,
+    get_zone_names,
+)
 
 # Lists the fields of a Pydantic model that weren't set explicitly. Their values are stored
 # too, since a default can change, but `exclude_unset` must still leave them out.

@@ -6,12 +6,12 @@ from django.db.models import F, IntegerField, OuterRef, Subquery
 from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import db
-from django_leasequeue.concurrency.line_entries import WAITING_JOB_ORDERING
-from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.limits.line_entries import WAITING_JOB_ORDERING
+from django_leasequeue.limits.queue_pauses import in_paused_queues
+from django_leasequeue.limits.window import RateWindow, datetime_to_micros
 from django_leasequeue.models import LimitKey, Queue
 from django_leasequeue.models.line import WaitingJob, WaitingLine
-from django_leasequeue.queues.queue_pauses import in_paused_queues
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.reporting.drain import selected_queues_filter
 

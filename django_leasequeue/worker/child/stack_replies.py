@@ -10,9 +10,9 @@ from typing import Any
 
 from django_leasequeue.conf import conf
 from django_leasequeue.states import StackProblem
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
-from django_leasequeue.worker.run.stacks import format_run_stack
+from django_leasequeue.worker.run.runs import Run
+from django_leasequeue.worker.tracking.stacks import format_run_stack
 
 
 def reply_in_thread(run: Run | None, send: Callable[[dict[str, Any]], None]) -> None:

@@ -22,17 +22,19 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.private_api.connections import is_execute_wrapper_caller_frame
+from django_leasequeue.utils.private_api.connections import (
+    is_execute_wrapper_caller_frame,
+)
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.connections.statement_timeout import (
     get_server_statement_timeout,
 )
-from django_leasequeue.worker.execution.runs import HeldRuns, Run
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.messages import JobKey, StallReport, WatchdogFile
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.run.stacks import get_current_frames, get_module_name
+from django_leasequeue.worker.run.runs import HeldRuns, Run
 from django_leasequeue.worker.threads import BackgroundThread
+from django_leasequeue.worker.tracking.stacks import get_current_frames, get_module_name
 
 # If the watchdog wakes up more than this many seconds late, it doesn't count that
 # interval as time without progress. Whatever delayed it (a lack of CPU time, or the

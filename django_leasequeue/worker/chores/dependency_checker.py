@@ -4,10 +4,10 @@ import random
 from math import inf
 
 from django_leasequeue import clock
+from django_leasequeue.jobs.workflows.groups import DependencyCheckState
 from django_leasequeue.models import Job
 from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.reporting.log import logger, plural
-from django_leasequeue.workflows.groups import DependencyCheckState
 
 # Seconds between scans of all waiting jobs. They find the jobs whose predecessor expired,
 # was superseded or deleted, or was finished by a process that died before its check.

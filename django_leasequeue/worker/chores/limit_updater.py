@@ -1,4 +1,4 @@
-"""Raise and remove the limits of blocked jobs after a deploy. See live_limits/deploys.py."""
+"""Raise and remove the limits of blocked jobs after a deploy. See limits/live/deploys.py."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -10,13 +10,13 @@ from django.db.models.functions import Cast
 from django_leasequeue import clock, db
 from django_leasequeue.jobs.leases.claim import ClaimResult
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
-from django_leasequeue.live_limits import deploys
+from django_leasequeue.limits.live import deploys
 from django_leasequeue.models import Job, Worker
-from django_leasequeue.queues.queue_selection import worker_serves_queue
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.limit_origins import get_code_digest
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.queue_selection import worker_serves_queue
 from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.options import WorkerOptions
 

@@ -7,7 +7,7 @@ from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.run_stats import RunStats
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.worker.chores.chore import BackgroundChore
-from django_leasequeue.worker.execution.runs import Run
+from django_leasequeue.worker.run.runs import Run
 
 # Seconds between writes of the run statistics. This matches Prometheus' usual scrape interval.
 _STATS_FLUSH_INTERVAL_SECONDS = 15.0

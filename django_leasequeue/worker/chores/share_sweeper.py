@@ -7,8 +7,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claim import ClaimResult
+from django_leasequeue.limits.shares.sweep import Sweeper
 from django_leasequeue.models import Job
-from django_leasequeue.shares.sweep import Sweeper
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.chores.pruner import MaintenanceLease

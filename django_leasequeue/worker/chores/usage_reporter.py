@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from django_leasequeue.queues.thread_usage import ThreadUsage
+from django_leasequeue.jobs.thread_usage import ThreadUsage
 from django_leasequeue.worker.chores.chore import Chore
 
 _SAMPLE_INTERVAL_SECONDS = 1.0

@@ -17,13 +17,15 @@ from django.core.cache.backends.memcached import BaseMemcachedCache
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
-from django_leasequeue.private_api.framework import (
+from django_leasequeue.utils.private_api.framework import (
     DynamicConnection,
     add_lazy_connections,
     disconnect_memcached,
     get_used_connections,
 )
-from django_leasequeue.worker.run.unfinished_work import get_jobs_with_unfinished_work
+from django_leasequeue.worker.tracking.unfinished_work import (
+    get_jobs_with_unfinished_work,
+)
 
 try:
     from django.tasks import task_backends

@@ -10,7 +10,7 @@ The pool is shared by all threads, and needs special care for three reasons:
 import weakref
 from typing import Any
 
-from django_leasequeue.private_api.postgresql import get_owning_pool
+from django_leasequeue.utils.private_api.postgresql import get_owning_pool
 
 #: The pooled connections that have been used since their database session was last reset.
 connections_needing_reset: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -19,7 +19,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
-from django_leasequeue.private_api.framework import has_applied_migrations
+from django_leasequeue.utils.private_api.framework import has_applied_migrations
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.connections.job_connections import (
     invalidate_idle_connections,

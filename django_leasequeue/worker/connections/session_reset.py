@@ -19,13 +19,13 @@ from typing import Any
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_leasequeue.db.transactions import isolation_variable_name
-from django_leasequeue.private_api.connections import (
+from django_leasequeue.utils.private_api.connections import (
     get_isolation_level,
     overrides_get_new_connection,
     set_isolation_level,
 )
-from django_leasequeue.private_api.mysql import reset_connection
-from django_leasequeue.private_api.postgresql import (
+from django_leasequeue.utils.private_api.mysql import reset_connection
+from django_leasequeue.utils.private_api.postgresql import (
     configure_session,
     get_configured_pool,
     get_notice_and_notify_lists,

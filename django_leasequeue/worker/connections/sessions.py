@@ -24,7 +24,7 @@ from django.utils.functional import cached_property
 
 from django_leasequeue import clock
 from django_leasequeue.db.transactions import has_open_transaction
-from django_leasequeue.private_api.connections import (
+from django_leasequeue.utils.private_api.connections import (
     clear_connecting_flag,
     clear_query_log,
     detach_driver_connection,
@@ -34,7 +34,7 @@ from django_leasequeue.private_api.connections import (
     is_connecting,
     set_connection_factory,
 )
-from django_leasequeue.private_api.transactions import clear_transaction_state
+from django_leasequeue.utils.private_api.transactions import clear_transaction_state
 from django_leasequeue.worker.connections import connection_pools
 from django_leasequeue.worker.connections.session_reset import (
     SessionResetter,

@@ -20,7 +20,7 @@ from weakref import WeakSet
 from django.db import connections
 
 from django_leasequeue import clock
-from django_leasequeue.private_api.connections import (
+from django_leasequeue.utils.private_api.connections import (
     allow_thread_sharing,
     clear_query_log,
 )

@@ -28,8 +28,8 @@ from django.db.backends.signals import connection_created
 
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.private_api.connections import get_execute_wrappers
-from django_leasequeue.private_api.transactions import set_needs_rollback
+from django_leasequeue.utils.private_api.connections import get_execute_wrappers
+from django_leasequeue.utils.private_api.transactions import set_needs_rollback
 from django_leasequeue.worker.connections.cancel_requests import (
     Session,
     cancel_statement,

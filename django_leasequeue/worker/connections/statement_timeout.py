@@ -28,7 +28,7 @@ from django_leasequeue.db.derived_connections import (
     shut_down_socket,
 )
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.queues.queue_selection import QueueSelection, shortest_lease
+from django_leasequeue.tasks.queue_selection import QueueSelection, shortest_lease
 from django_leasequeue.worker.connections.proxies import (
     get_pool_mode,
     is_configured_for_pooler,

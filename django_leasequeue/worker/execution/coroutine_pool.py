@@ -11,17 +11,17 @@ from typing import Any
 
 from django.db import connections
 
-from django_leasequeue.worker.connections.connection_threads import (
-    DatabaseThreadPool,
-    EventLoopExecutor,
-)
 from django_leasequeue.worker.connections.job_connections import (
     close_thread_connections,
 )
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.liveness import EventLoopWatch
-from django_leasequeue.worker.run.stacks import get_job_of_task
+from django_leasequeue.worker.run.connection_threads import (
+    DatabaseThreadPool,
+    EventLoopExecutor,
+)
+from django_leasequeue.worker.run.runs import Run
 from django_leasequeue.worker.threads import create_essential_thread
+from django_leasequeue.worker.tracking.stacks import get_job_of_task
 
 # Seconds that unfinished async hooks get to clean up after they are cancelled at shutdown.
 _HOOK_CLEANUP_SECONDS = 0.5

@@ -12,9 +12,9 @@ from types import FrameType
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.reporting.log import log_job_message, logger
-from django_leasequeue.worker.run.stacks import (
+from django_leasequeue.worker.run.runs import Run
+from django_leasequeue.worker.tracking.stacks import (
     get_current_frames,
     get_innermost_frames,
     get_module_name,

@@ -14,13 +14,13 @@ from typing import Any
 from django_leasequeue.worker.connections.job_connections import (
     close_thread_connections,
 )
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.execution.thread_pool import ThreadPool
 from django_leasequeue.worker.interruption.interrupts import enable_main_thread_wakeups
 from django_leasequeue.worker.interruption.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.run.runs import Run
+from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import STOP_SIGNALS
 from django_leasequeue.worker.threads import call_and_exit_on_error, exit_worker
-from django_leasequeue.worker.wakeups.sleeping import SelfPipe
 
 
 class MainThreadPool(ThreadPool):

@@ -19,7 +19,6 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.connections.cancel_requests import Session
-from django_leasequeue.worker.execution.runs import HeldRuns
 from django_leasequeue.worker.interruption.interrupts import CoroutineInterrupter
 from django_leasequeue.worker.interruption.timeout import (
     NO_TIME_LIMIT,
@@ -30,8 +29,9 @@ from django_leasequeue.worker.interruption.timeout import (
 from django_leasequeue.worker.messages import RunUpdateCallback, SupervisorLink
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run.log_capture import get_log_snapshot
-from django_leasequeue.worker.run.stacks import get_task_stack
+from django_leasequeue.worker.run.runs import HeldRuns
 from django_leasequeue.worker.stopping import StopState
+from django_leasequeue.worker.tracking.stacks import get_task_stack
 
 # A run counts as stuck if it is still going this many seconds after its timeout. The
 # child process then starts asking the supervisor to delay killing it.

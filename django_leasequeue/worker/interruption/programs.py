@@ -14,7 +14,7 @@ from uuid import UUID
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
-from django_leasequeue.worker.interruption.program_marks import (
+from django_leasequeue.worker.patches.program_marks import (
     get_child_mark,
     get_mark,
     read_mark,

@@ -11,12 +11,14 @@ from contextlib import suppress
 from django_leasequeue import clock
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Outcome, Succeeded
-from django_leasequeue.private_api.postgresql import get_pool_thread_prefixes
+from django_leasequeue.utils.private_api.postgresql import get_pool_thread_prefixes
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.interruption.programs import has_running_programs
 from django_leasequeue.worker.interruption.timeout import TIMEOUT_GRACE_SECONDS
 from django_leasequeue.worker.patches.programs import get_owner
-from django_leasequeue.worker.run.unfinished_work import get_jobs_with_unfinished_work
+from django_leasequeue.worker.tracking.unfinished_work import (
+    get_jobs_with_unfinished_work,
+)
 
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.02, 0.5
 # A run may start these threads, but they outlive it to serve other runs.

@@ -25,7 +25,7 @@ from django_leasequeue.worker.interruption.programs import (
     has_running_programs,
     start_ending_programs,
 )
-from django_leasequeue.worker.wakeups.sleeping import Wakeup
+from django_leasequeue.worker.sleeping import Wakeup
 
 # Seconds after the deadline during which a task can clean up without being interrupted again.
 TIMEOUT_GRACE_SECONDS = 5.0

@@ -8,7 +8,7 @@ import threading
 from asyncio import AbstractEventLoop
 from typing import Any
 
-from django_leasequeue.private_api.event_loops import (
+from django_leasequeue.utils.private_api.event_loops import (
     get_playwright_base_classes,
     get_playwright_loop,
     get_running_loop_or_none,

@@ -1,20 +1,21 @@
 """Make Django's PostgreSQL connection pools test connections that may have been lost."""
 
 import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import django
 from django.db import connections
 
 from django_leasequeue import clock
-from django_leasequeue.worker.connections.sessions import needs_health_check
 from django_leasequeue.worker.patches import scope
 
 # The time of the last checkout of each pooled driver connection.
 _last_checkout_times = weakref.WeakKeyDictionary[Any, float]()
 
 
-def install() -> None:
+def install(needs_health_check: Callable[[float], bool]) -> None:
     """Add a health check to the settings of each pool. Open pools are not affected."""
     for alias, entry in connections.settings.items():
         pool = entry["OPTIONS"].get("pool")
@@ -27,11 +28,14 @@ def install() -> None:
             # function, so test every connection.
             scope.override_setting(entry, "CONN_HEALTH_CHECKS", True)
         elif "check" not in options:
-            options = {**options, "check": _check_health_on_checkout}
+            check = partial(_check_health_on_checkout, needs_health_check)
+            options = {**options, "check": check}
             scope.override_setting(entry["OPTIONS"], "pool", options)
 
 
-def _check_health_on_checkout(driver: Any) -> None:
+def _check_health_on_checkout(
+    needs_health_check: Callable[[float], bool], driver: Any
+) -> None:
     if needs_health_check(_last_checkout_times.get(driver, 0)):
         # Imported here, since psycopg_pool is an optional dependency.
         from psycopg_pool import ConnectionPool

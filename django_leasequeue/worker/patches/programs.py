@@ -1,6 +1,6 @@
 """Wrap the standard library, to give each new process the mark of the run that starts it.
 
-Python has no hook that reports a new process. See interruption/program_marks.py for the marks.
+Python has no hook that reports a new process. See patches/program_marks.py for the marks.
 """
 
 import inspect
@@ -20,14 +20,10 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.logs import current_job
-from django_leasequeue.worker.interruption.program_marks import (
-    get_mark,
-    read_mark,
-    set_mark,
-)
 from django_leasequeue.worker.patches import scope
+from django_leasequeue.worker.patches.program_marks import get_mark, read_mark, set_mark
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.run.unfinished_work import track_helper_call
+from django_leasequeue.worker.tracking.unfinished_work import track_helper_call
 
 # The attribute that refers weakly to the job for which a thread or a process pool works.
 _OWNER = "_leasequeue_job"

@@ -19,22 +19,22 @@ from typing import NoReturn
 from django.core.cache import caches
 from django.db import connections
 
-from django_leasequeue.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.tasks import registry
 from django_leasequeue.utils.lazy_module import resolve_lazy_imports
+from django_leasequeue.utils.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.worker.child import loop, process, watchdog  # noqa: F401
 from django_leasequeue.worker.child.__main__ import (
     STARTUP_BLOCKED_SIGNALS,
     ChildBootstrap,
     set_up_signals,
 )
+from django_leasequeue.worker.chores import heartbeat  # noqa: F401
 from django_leasequeue.worker.connections.statement_timeout import stop_watchdog
 from django_leasequeue.worker.execution import main_thread  # noqa: F401
-from django_leasequeue.worker.patches import install  # noqa: F401
 from django_leasequeue.worker.preload import BecomeForkServer
 from django_leasequeue.worker.preload.client import ForkClient
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.supervisor import heartbeat  # noqa: F401
+from django_leasequeue.worker.run import install_patches  # noqa: F401
 from django_leasequeue.worker.threads import flush_streams
 
 # The channel, and the four descriptors of a ChildBootstrap.

@@ -15,9 +15,9 @@ from django_leasequeue.jobs.why.obstacles import (
     get_filter_for_pending_state,
     get_not_due_filter,
 )
+from django_leasequeue.limits.queue_pauses import in_paused_queues
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.queues.queue_pauses import in_paused_queues
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.reporting import output

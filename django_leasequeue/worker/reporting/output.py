@@ -28,9 +28,9 @@ from django.core.cache import caches
 from django.db import connections
 
 from django_leasequeue import clock
-from django_leasequeue.private_api.framework import set_lazy_connection
 from django_leasequeue.utils import loggers
 from django_leasequeue.utils.loggers import LogCall
+from django_leasequeue.utils.private_api.framework import set_lazy_connection
 from django_leasequeue.worker.reporting.call_queue import MAX_QUEUED_CALLS, CallQueue
 from django_leasequeue.worker.reporting.log import (
     STDERR_FORMATTER,
@@ -39,7 +39,7 @@ from django_leasequeue.worker.reporting.log import (
     plural,
     write_log_safely,
 )
-from django_leasequeue.worker.run import transaction_renewal
+from django_leasequeue.worker.tracking.current_run import set_current_run
 
 # Seconds after which a log handler or span exporter counts as hung. Sending an email
 # can take several seconds.
@@ -256,7 +256,7 @@ class _OutputThreads:
 def _set_log_thread_context_vars() -> None:
     # Clear the current run. Otherwise a connection that a log handler opens would be
     # treated as the connection of the job that logged the record.
-    transaction_renewal.set_current_run(None)
+    set_current_run(None)
     # Give the log thread its own cache clients, since those of the job aren't thread-safe.
     for alias in caches:
         set_lazy_connection(caches, alias)

@@ -24,11 +24,14 @@ from django_leasequeue.jobs.leases.settle import (
     SettleStatus,
     classify_unwritten_outcomes,
 )
+from django_leasequeue.limits.kept_pauses import keep_pauses
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
-from django_leasequeue.queues.kept_pauses import keep_pauses
 from django_leasequeue.tasks import origins
 from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.worker import leftover_state
+from django_leasequeue.worker.connections import transaction_renewal
+from django_leasequeue.worker.connections.forks import ExitForkedProcesses
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.error_redaction import get_redactor, redact_error
 from django_leasequeue.worker.liveness import (
@@ -37,8 +40,6 @@ from django_leasequeue.worker.liveness import (
     get_current_thread_runs,
 )
 from django_leasequeue.worker.reporting.log import log_job_message, logger
-from django_leasequeue.worker.run import leftover_state, transaction_renewal
-from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.lifecycle import RunLifecycle
 from django_leasequeue.worker.run.outcome_rules import (
     build_repeated_error_entry,

@@ -33,23 +33,22 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
-from django_leasequeue.private_api.framework import (
-    has_receivers,
-    set_async_to_sync_loop,
-)
 from django_leasequeue.tasks import origins, registry
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.tasks.tracebacks import set_traceback
 from django_leasequeue.tasks.values import serialization
 from django_leasequeue.tasks.values.arguments import rebuild_arguments, rebuild_result
 from django_leasequeue.utils.loggers import mark_worker_thread
-from django_leasequeue.worker.connections.connection_threads import QueueThreadPool
+from django_leasequeue.utils.private_api.framework import (
+    has_receivers,
+    set_async_to_sync_loop,
+)
+from django_leasequeue.worker.connections.forks import ExitForkedProcesses
 from django_leasequeue.worker.connections.job_connections import (
     JobConnections,
     close_thread_connections,
 )
 from django_leasequeue.worker.error_redaction import redact_error
-from django_leasequeue.worker.execution.runs import KilledRun, Run
 from django_leasequeue.worker.reporting import output
 from django_leasequeue.worker.reporting.log import (
     LOST,
@@ -59,11 +58,12 @@ from django_leasequeue.worker.reporting.log import (
     log_outcome,
     logger,
 )
-from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.connection_threads import QueueThreadPool
 from django_leasequeue.worker.run.lifecycle import parse_arguments
 from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.run.middleware import log_hook_error
-from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
+from django_leasequeue.worker.run.runs import KilledRun, Run
+from django_leasequeue.worker.run.stored_runs import load_killed_run
 
 # The process stops claiming jobs while this many runs have unfinished callbacks.
 # Otherwise callbacks could pile up without limit.

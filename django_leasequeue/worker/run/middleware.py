@@ -22,11 +22,11 @@ from django.dispatch import receiver
 from django_leasequeue import hooks
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.worker.connections.forks import ExitForkedProcesses
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.reporting.log import log_job_message, logger
-from django_leasequeue.worker.run.forks import ExitForkedProcesses
 
 
 @lru_cache(maxsize=1)

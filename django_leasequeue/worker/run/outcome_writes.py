@@ -21,7 +21,6 @@ from django_leasequeue.jobs.leases.settle import (
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, Released, RetryLater
 from django_leasequeue.worker.error_redaction import redact_error
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run.callbacks import call_before_outcome, hook_environment
 from django_leasequeue.worker.run.outage_retry import retry_during_outage
@@ -30,6 +29,7 @@ from django_leasequeue.worker.run.outcome_rules import (
     permanent_failure_outcome,
     strip_traceback_locals,
 )
+from django_leasequeue.worker.run.runs import Run
 
 # The pause before another attempt, while another transaction has locked the job's row.
 _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.01, 1.0

@@ -11,17 +11,17 @@ from weakref import WeakKeyDictionary
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import parse_limits
-from django_leasequeue.concurrency.costs import Charge, RateUsage, store_costs
-from django_leasequeue.concurrency.window import datetime_to_micros
+from django_leasequeue.conf.limits import parse_limits
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows.batching import split_into_batches
+from django_leasequeue.jobs.steps.records import store_progress_reports
+from django_leasequeue.limits.costs import Charge, RateUsage, store_costs
+from django_leasequeue.limits.window import datetime_to_micros
 from django_leasequeue.models import Job
-from django_leasequeue.steps.records import store_progress_reports
 from django_leasequeue.worker.connections.shared_connections import share_connections
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.reporting.log import logger
+from django_leasequeue.worker.run.runs import Run
 from django_leasequeue.worker.threads import create_essential_thread
 
 # Minimum interval between two batches of progress writes.

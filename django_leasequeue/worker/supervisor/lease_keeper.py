@@ -24,17 +24,17 @@ from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.chores.chore import Chore, ChoreList
+from django_leasequeue.worker.chores.heartbeat import Heartbeat
 from django_leasequeue.worker.connections.database_outage import DatabaseRetry
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.reporting.log import logger
-from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
+from django_leasequeue.worker.run.runs import KilledRun
+from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim, LeaseTable
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from django_leasequeue.worker.supervisor.stack_relay import StackRelay
 from django_leasequeue.worker.threads import create_essential_thread
-from django_leasequeue.worker.wakeups.sleeping import Wakeup
 
 # Maximum seconds to sleep at a time. A sleep doesn't advance while the machine is
 # suspended, so a longer one could miss the renewal of a lease.

@@ -11,8 +11,8 @@ from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.states import Status
-from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.interruption.programs import start_ending_programs
+from django_leasequeue.worker.run.runs import KilledRun
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim
 

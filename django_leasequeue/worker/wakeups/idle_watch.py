@@ -10,11 +10,7 @@ from django_leasequeue.models import Worker
 from django_leasequeue.worker.chores.chore import Chore
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.wakeups.sleeping import (
-    FALLBACK_POLL_SECONDS,
-    IdleSleep,
-    Wakeup,
-)
+from django_leasequeue.worker.sleeping import FALLBACK_POLL_SECONDS, IdleSleep, Wakeup
 
 # Seconds between checks of whether the database has changed, for SQLite and for
 # database servers. A new job waits half of this on average. A check costs about 0.1 ms

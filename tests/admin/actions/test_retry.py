@@ -5,7 +5,7 @@ import pytest
 from django_leasequeue import chain
 from django_leasequeue.admin import JobAdmin
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.workflows import resume_warnings
+from django_leasequeue.jobs.workflows import resume_warnings
 from tests.admin.action_requests import (
     confirm_action,
     confirmation_rows,

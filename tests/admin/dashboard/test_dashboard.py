@@ -19,11 +19,11 @@ from django_leasequeue.admin import JobAdmin
 from django_leasequeue.admin.dashboard import dashboard
 from django_leasequeue.admin.queues import queue_rows
 from django_leasequeue.db import DatabaseNow, database_now
+from django_leasequeue.jobs.thread_usage import ThreadUsage
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
 from django_leasequeue.monitoring import current
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.trends import floor_to_minute, record_minute_counts
-from django_leasequeue.queues.thread_usage import ThreadUsage
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, page_queries

@@ -8,7 +8,7 @@ from django.urls import reverse
 
 from django_leasequeue import Group
 from django_leasequeue.admin.jobs import job_page
-from django_leasequeue.workflows.reports import group_list
+from django_leasequeue.monitoring.workflows import group_list
 from tests.support.factories import JobFactory
 from tests.support.many_jobs import insert_copies
 from tests.tasks import add

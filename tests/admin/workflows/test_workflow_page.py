@@ -10,7 +10,7 @@ from django.urls import reverse
 from django_leasequeue import Group
 from django_leasequeue.admin.workflows import workflow_page
 from django_leasequeue.models import Dependency
-from django_leasequeue.workflows.reports import workflow_graph
+from django_leasequeue.monitoring.workflows import workflow_graph
 from tests.admin.action_requests import grant_permissions
 from tests.support.factories import JobFactory
 from tests.tasks import add

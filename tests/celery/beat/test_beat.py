@@ -17,12 +17,12 @@ from kombu import Exchange, Queue
 from django_leasequeue.contrib.celery import beat
 from django_leasequeue.contrib.celery.beat import ticks as tick_rules
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
+from django_leasequeue.jobs.schedules.firing import ScheduledTick
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import lines
 from django_leasequeue.schedules.declarations import declare
-from django_leasequeue.schedules.firing import ScheduledTick
-from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.testing import moving_clock, run_jobs
+from django_leasequeue.worker.chores.scheduler import Scheduler
 from tests.celery import fresh_app
 from tests.celery.fresh_app import load
 from tests.support.scheduling import fire_schedule

@@ -18,10 +18,10 @@ from django_leasequeue.contrib.celery import checks
 from django_leasequeue.contrib.celery.beat.database_scheduler import RowPoller
 from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.extensions import get_setting
+from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.schedules import firing
-from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.chores.scheduler import Scheduler
 from tests.celery.beat import test_import as shared
 from tests.celery.fresh_app import load
 from tests.support.helpers import eventually

@@ -9,9 +9,9 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab, schedule
 
+from django_leasequeue.conf.schedule_times import CronTimes, is_dst_change_day
 from django_leasequeue.contrib.celery.beat import times
-from django_leasequeue.schedules.times import CronTimes, is_dst_change_day
-from django_leasequeue.schedules.warnings import get_schedule_warnings
+from django_leasequeue.jobs.schedules.warnings import get_schedule_warnings
 from tests.celery.helpers import needs_celery
 
 SECOND = timedelta(seconds=1)

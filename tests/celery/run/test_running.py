@@ -21,7 +21,7 @@ from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
-from django_leasequeue.worker.run.stacks import format_run_stack
+from django_leasequeue.worker.tracking.stacks import format_run_stack
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, fail, retry_until
 from tests.support.executor import ExecutorHarness

@@ -11,9 +11,9 @@ from django.db.models import CharField
 from django.db.models.functions import Cast
 
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
-from django_leasequeue.worker.supervisor.heartbeat import generate_worker_name
+from django_leasequeue.tasks.queue_selection import QueueSelection
+from django_leasequeue.worker.chores.heartbeat import generate_worker_name
 from tests import tasks
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, run_together

@@ -7,7 +7,7 @@ from django.conf import settings
 from django.db import DatabaseError
 
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.job_rows import row
 from tests.tasks import add

@@ -19,9 +19,9 @@ from django_leasequeue.operations import (
 )
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
+from django_leasequeue.worker.sleeping import FALLBACK_POLL_SECONDS, Wakeup
 from django_leasequeue.worker.wakeups import idle
 from django_leasequeue.worker.wakeups.idle import NotificationSleep, NotifyListenerState
-from django_leasequeue.worker.wakeups.sleeping import FALLBACK_POLL_SECONDS, Wakeup
 from tests.support.databases.drivers import made_up_backend_pid, skip_with_psycopg2
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.job_rows import claim

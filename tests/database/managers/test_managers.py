@@ -6,7 +6,7 @@ import pytest
 from django.apps import apps
 
 from django_leasequeue.models import Job, Step
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.tasks import add
 

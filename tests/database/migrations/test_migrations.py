@@ -12,8 +12,8 @@ from django.db.migrations.executor import MigrationExecutor
 
 from django_leasequeue.db import DatabaseNow, PartialIndex, PartialUnique
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.databases.catalog import read_catalog
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.helpers import (

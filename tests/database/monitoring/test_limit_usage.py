@@ -3,8 +3,8 @@
 import pytest
 
 from django_leasequeue import Concurrency, Rate
-from django_leasequeue.concurrency.limit_keys import get_task_key
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.limits.limit_keys import get_task_key
 from django_leasequeue.models import Job, LimitKey, WaitingLine
 from django_leasequeue.monitoring import limit_usage
 from tests.support.factories import JobFactory

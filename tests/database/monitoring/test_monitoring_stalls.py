@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Worker
 from django_leasequeue.monitoring import Limits, health, prometheus, workers
-from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
+from django_leasequeue.worker.chores.heartbeat import Heartbeat
 from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db

@@ -25,8 +25,8 @@ from kombu.utils import json as celery_json
 
 from django_leasequeue import Cancel, Dedup, Retry, Snooze, chain, clock, cron, every
 from django_leasequeue.backoff import Exponential, Fixed
+from django_leasequeue.conf.schedule_times import CronTimes
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.schedules.times import CronTimes
 from django_leasequeue.states import Status
 from django_leasequeue.testing import moving_clock, run_jobs, simulate_crash
 from tests.models import Effect

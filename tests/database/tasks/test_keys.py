@@ -11,8 +11,8 @@ from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate, Share, every
 from django_leasequeue.checks.tasks import check_schedules
+from django_leasequeue.jobs.schedules.firing import prepare_scheduled_job
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.schedules.firing import prepare_scheduled_job
 from tests.support.job_rows import temporary_task
 
 NOON = datetime(2049, 1, 31, 12, tzinfo=UTC)

@@ -9,8 +9,8 @@ from django.db import DataError
 
 from django_leasequeue import Snooze
 from django_leasequeue.models import Job
-from django_leasequeue.steps.run import loops, parallel
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
+from django_leasequeue.worker.steps import loops, parallel
 from tests.support.job_rows import temporary_task
 from tests.support.run_endings import ENDS_BEFORE_THE_TASK, INTERRUPTIONS, claim_next
 

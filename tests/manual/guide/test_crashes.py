@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.testing import run_jobs
 from tests.manual.pages import run_command
 from tests.manual.shop import append_to_module

@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django_leasequeue import run_job
 from django_leasequeue.management.commands import pausequeue
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.queues.queue_selection import QueueSelection
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.testing import run_jobs
 from tests.manual.shop import append_to_module
 from tests.support import documents

@@ -23,7 +23,7 @@ def main(routed):
     from django_leasequeue import Dedup
     from django_leasequeue.models import Job
     from django_leasequeue.outcomes import Succeeded
-    from django_leasequeue.queues.queue_selection import QueueSelection
+    from django_leasequeue.tasks.queue_selection import QueueSelection
     from tests.tasks import add
 
     jobs = Job.objects if routed else Job.objects.using("other")

@@ -65,7 +65,7 @@ def has_pending_jobs():
 def claim_and_settle(out):
     from django_leasequeue.models import Job
     from django_leasequeue.outcomes import Succeeded
-    from django_leasequeue.queues.queue_selection import QueueSelection
+    from django_leasequeue.tasks.queue_selection import QueueSelection
 
     jobs = Job.objects
     claimed = jobs.claim(

@@ -4,6 +4,6 @@ The worker claims as far ahead as it would on a much faster machine, so tests do
 depend on the speed of this one.
 """
 
-from django_leasequeue.worker.child import claimer
+from django_leasequeue.worker.execution import prefetch
 
-claimer.PREFETCH_SECONDS = 10.0
+prefetch.PREFETCH_SECONDS = 10.0

@@ -14,8 +14,7 @@ from django.db.backends.signals import connection_created
 
 from django_leasequeue import task
 from django_leasequeue.models import Job
-from django_leasequeue.schedules import scheduler
-from django_leasequeue.worker.chores import pruner, run_counter
+from django_leasequeue.worker.chores import pruner, run_counter, scheduler
 from tests.support.tasks.worker_tasks import _append_line
 
 _opened = {}

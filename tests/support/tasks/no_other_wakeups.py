@@ -1,8 +1,8 @@
 """A task module that keeps periodic work from waking an idle worker."""
 
 from django_leasequeue.worker.chores import dependency_checker
+from django_leasequeue.worker.sleeping import IdleSleep
 from django_leasequeue.worker.wakeups import idle, idle_watch
-from django_leasequeue.worker.wakeups.sleeping import IdleSleep
 
 assert dependency_checker._FULL_SCAN_INTERVAL_SECONDS
 dependency_checker._FULL_SCAN_INTERVAL_SECONDS = 3600.0

@@ -12,7 +12,7 @@ from django.db import Error, connections, transaction
 
 from django_leasequeue import signals
 from django_leasequeue.extensions import add_schedule_poller
-from django_leasequeue.schedules import scheduler
+from django_leasequeue.worker.chores import scheduler
 from tests.support.tasks.worker_tasks import _append_line
 
 scheduler._BROKEN_RETRY_SECONDS = 0.1

@@ -6,13 +6,13 @@ The waits stay longer than the life of a child that runs one empty job.
 import os
 import threading
 
-from django_leasequeue.concurrency import slots
+from django_leasequeue.jobs.workflows import followers, groups
+from django_leasequeue.limits import slots
 from django_leasequeue.schedules import declarations
-from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.chores import dependency_checker, pruner
+from django_leasequeue.worker.chores.scheduler import Scheduler
 from django_leasequeue.worker.supervisor import child_pool
-from django_leasequeue.workflows import followers, groups
 
 pruner._PRUNE_INTERVAL_SECONDS = float(os.environ.get("LEASEQUEUE_TEST_PRUNE", 4))
 # A child that must exit while it counts finished jobs leaves this lease to expire.

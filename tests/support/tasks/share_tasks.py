@@ -3,7 +3,7 @@
 import os
 
 from django_leasequeue import task
-from django_leasequeue.shares.moves import MoveWriter
+from django_leasequeue.limits.shares.moves import MoveWriter
 from tests.tasks import announce_then_wait
 
 # The path of an Announcement, at which a sweep stops before its first commit.

@@ -19,7 +19,7 @@ from django.db import DatabaseError, Error, connections, transaction
 
 from django_leasequeue import Cancel, Retry, task
 from django_leasequeue.models import Job
-from django_leasequeue.worker.child.claimer import PREFETCH_SECONDS
+from django_leasequeue.worker.execution.prefetch import PREFETCH_SECONDS
 from tests.models import Effect
 from tests.support.tasks import spawned_process
 

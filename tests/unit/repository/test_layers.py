@@ -1,6 +1,7 @@
 """No module imports from a higher layer: the contracts in pyproject.toml hold."""
 
 import ast
+import re
 import subprocess
 import sys
 import tomllib
@@ -35,22 +36,31 @@ def test_no_import_cycles():
     TopologicalSorter(imports).prepare()  # CycleError lists the modules.
 
 
-def get_layers():
-    """Return the module names of each layer, highest layer first."""
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
-    [layers] = [
-        contract["layers"]
-        for contract in contracts["importlinter"]["contracts"]
-        if contract["type"] == "layers"
-    ]
-    return [layer.split(" : ") for layer in layers]
+def get_contracts():
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    return {one["id"]: one for one in config["tool"]["importlinter"]["contracts"]}
 
 
-@pytest.mark.parametrize("package", ["schedules", "steps", "workflows"])
-def test_each_module_of_a_split_package_has_a_layer(package):
-    listed = {name for layer in get_layers() for name in layer}
-    paths = (ROOT / "django_leasequeue" / package).glob("[a-z]*.py")
-    assert {f"{package}.{path.stem}" for path in paths} - listed == set()
+def test_contracts_have_no_exceptions():
+    for contract in get_contracts().values():
+        assert not [key for key in contract if "ignore" in key]
+        assert not [layer for layer in contract.get("layers", []) if ":" in layer]
+
+
+@pytest.mark.parametrize("name", ["layers", "worker"])
+def test_architecture_page_shows_the_folders_in_the_order_of_the_contract(name):
+    contract = get_contracts()[name]
+    package = ROOT / contract["containers"][0].replace(".", "/")
+    page = (ROOT / "docs/internals/architecture.md").read_text()
+    indent = "  " if name == "layers" else "    "
+    shown = re.findall(rf"^{indent}(\w+)/", page, re.MULTILINE)
+    modules = " | ".join(contract["layers"]).split(" | ")
+    assert shown == [module for module in modules if (package / module).is_dir()]
+
+
+def get_modules_below(name):
+    layers = get_contracts()["layers"]["layers"]
+    return " | ".join(layers[layers.index(name) + 1 :]).split(" | ")
 
 
 WRITE_METHODS = {
@@ -63,12 +73,12 @@ WRITE_METHODS = {
 }
 
 
-@pytest.mark.parametrize("name", get_layers()[-1])
-def test_lowest_layer_writes_no_rows(name):
+@pytest.mark.parametrize("name", get_modules_below("db"))
+def test_lowest_layers_write_no_rows(name):
     package = ROOT / "django_leasequeue"
     calls = [
         node
-        for path in list(package.glob(f"{name}/*.py")) or [package / f"{name}.py"]
+        for path in list(package.glob(f"{name}/**/*.py")) or [package / f"{name}.py"]
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
     ]

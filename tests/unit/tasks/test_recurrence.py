@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from benchmarks import zones as walk
 from django_leasequeue import Concurrency, Dedup, cron, every
-from django_leasequeue.schedules import preview
-from django_leasequeue.schedules.times import (
+from django_leasequeue.conf.schedule_times import (
     CronTimes,
     IntervalTimes,
     build_schedule_times,
     get_time_zone,
     is_dst_change_day,
 )
+from django_leasequeue.schedules import preview
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.recurrence import Recurrence, get_due_occurrences
 from tests.support.job_rows import temporary_task

@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.execution.runs import HeldRuns, Run
+from django_leasequeue.worker.run.runs import HeldRuns, Run
 from tests.support.task_runs import make_claimed_job, make_context
 
 

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from django_leasequeue.management.commands import runjobs
+from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import handle_stop_signals
-from django_leasequeue.worker.wakeups.sleeping import SelfPipe
 
 
 @pytest.fixture

@@ -7,10 +7,10 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import slots
 from django_leasequeue.jobs.actions import selection
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import batching
+from django_leasequeue.limits import slots
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.admin.action_requests import perform_action

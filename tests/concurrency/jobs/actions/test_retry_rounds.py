@@ -9,10 +9,10 @@ from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.actions import retry
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.leases.settle import SettleStatus
+from django_leasequeue.jobs.steps import records
+from django_leasequeue.jobs.steps.open_steps import advance_wait
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
-from django_leasequeue.steps import records
-from django_leasequeue.steps.open_steps import advance_wait
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, run_together

@@ -5,14 +5,14 @@ import uuid
 import pytest
 from django.db import Error, connection, transaction
 
-from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.db.queries import rejected_rows
+from django_leasequeue.limits import slots
 from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests import tasks
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim, ids, row

@@ -12,10 +12,10 @@ from django_leasequeue import Group, chain
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.jobs.rows import batching, events
+from django_leasequeue.jobs.workflows import dependencies, followers
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.workflows import dependencies, followers
 from tests.support.job_rows import row
 from tests.tasks import add, fail
 

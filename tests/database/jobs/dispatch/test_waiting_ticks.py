@@ -6,9 +6,9 @@ from django.db.models import QuerySet
 
 from django_leasequeue import Dedup, every, signals
 from django_leasequeue.jobs.dispatch import duplicates
+from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Released, Snoozed
-from django_leasequeue.schedules import firing
 from django_leasequeue.testing import moving_clock
 from tests.support.helpers import in_thread, paused
 from tests.support.job_rows import claim, row

@@ -14,8 +14,8 @@ from django_leasequeue.jobs.leases import claim as claim_module
 from django_leasequeue.jobs.leases.recovery import process_overdue_jobs
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
-from django_leasequeue.queues.queue_selection import QueueSelection
 from django_leasequeue.states import Status
+from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements

@@ -11,8 +11,8 @@ from django_leasequeue.jobs.leases.claim import (
     find_jobs_claimed_with_token,
 )
 from django_leasequeue.models import Job
-from django_leasequeue.queues.queue_selection import QueueSelection
-from django_leasequeue.worker.supervisor.killed_runs import load_claimed_job
+from django_leasequeue.tasks.queue_selection import QueueSelection
+from django_leasequeue.worker.run.stored_runs import load_claimed_job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim
 

@@ -10,6 +10,7 @@ from django_leasequeue import chain
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases import settle
 from django_leasequeue.jobs.leases.settle import SettleStatus
+from django_leasequeue.jobs.steps import records
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -19,10 +20,9 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.steps import records
 from django_leasequeue.worker import context as context_module
-from django_leasequeue.worker.execution.runs import KilledRun
-from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
+from django_leasequeue.worker.run.runs import KilledRun
+from django_leasequeue.worker.run.stored_runs import load_killed_run
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim, JobLease
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.support.executor import ExecutorHarness

@@ -8,12 +8,12 @@ import pytest
 from django.core.management import call_command
 
 from django_leasequeue import Concurrency, Rate
-from django_leasequeue.concurrency.limit_keys import ATTACHED_KEY_LIMIT
 from django_leasequeue.db import database_now
 from django_leasequeue.jobs.why.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
+from django_leasequeue.limits.limit_keys import ATTACHED_KEY_LIMIT
 from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.reporting.drain import describe_pending_jobs

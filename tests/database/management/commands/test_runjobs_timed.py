@@ -10,15 +10,16 @@ from django.db import OperationalError, connection
 
 from django_leasequeue import Rate, every, task
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import Declaration
-from django_leasequeue.schedules import firing, scheduler
-from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import stopping
 from django_leasequeue.worker.child.claimer import Claimer
 from django_leasequeue.worker.child.loop import WorkerLoop
+from django_leasequeue.worker.chores import scheduler
 from django_leasequeue.worker.chores.pruner import Pruner
+from django_leasequeue.worker.chores.scheduler import Scheduler
 from tests import tasks
 from tests.support.helpers import eventually, failing_statements, in_thread, paused
 from tests.support.job_rows import claim

@@ -7,6 +7,7 @@ from django.core.management import call_command
 
 from django_leasequeue import Group
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.thread_usage import ThreadUsage
 from django_leasequeue.models import Job, Queue, RunCount, Worker
 from django_leasequeue.monitoring import Limits, figures, health
 from django_leasequeue.monitoring.problems.long_runs import (
@@ -15,7 +16,6 @@ from django_leasequeue.monitoring.problems.long_runs import (
 )
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.monitoring.runs.run_stats import RunStats
-from django_leasequeue.queues.thread_usage import ThreadUsage
 from tests.admin.pages import JOBS, page
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, claim

@@ -13,7 +13,7 @@ from django_leasequeue.models import Job, RunCount
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.outcomes import Cancelled, Failed, Succeeded
 from django_leasequeue.worker.chores.run_counter import RunCounter
-from django_leasequeue.worker.execution.runs import Run
+from django_leasequeue.worker.run.runs import Run
 from tests import tasks
 from tests.support.callers import caller
 from tests.support.helpers import DEADLINE, eventually, paused

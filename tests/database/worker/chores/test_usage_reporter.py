@@ -9,15 +9,14 @@ from django.core.management import call_command
 
 from django_leasequeue import task
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.thread_usage import ThreadUsage
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.monitoring.prometheus import render_metrics
-from django_leasequeue.queues.thread_usage import ThreadUsage
-from django_leasequeue.worker.chores import usage_reporter
+from django_leasequeue.worker.chores import heartbeat, usage_reporter
 from django_leasequeue.worker.execution.executor import Executor
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.stopping import StopLevel
-from django_leasequeue.worker.supervisor import heartbeat
 from tests import tasks
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import make_worker

@@ -19,8 +19,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.signals import job_started
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.connections import cache_clients
-from django_leasequeue.worker.connections.connection_threads import AsyncTaskConnections
-from django_leasequeue.worker.run import unfinished_work
+from django_leasequeue.worker.run.connection_threads import AsyncTaskConnections
+from django_leasequeue.worker.tracking import unfinished_work
 from tests.support.executor import ExecutorHarness
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import temporary_task

@@ -21,7 +21,7 @@ from django_leasequeue.worker.connections.job_connections import (
     enable_connection_reuse,
 )
 from django_leasequeue.worker.connections.statement_timeout import StatementTimeout
-from django_leasequeue.worker.patches.install import install_patches
+from django_leasequeue.worker.run.install_patches import install_patches
 from tests import tasks
 from tests.support.helpers import together
 

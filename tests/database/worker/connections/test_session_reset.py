@@ -24,9 +24,9 @@ from benchmarks.harness.distance import distant_database
 from django_leasequeue.db.derived_connections import open_derived_connection
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.worker.connections import session_reset, sessions
-from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool
 from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.run import runner
+from django_leasequeue.worker.run.connection_threads import DatabaseThreadPool
 from tests.database.worker.connections.test_sessions import (
     execute,
     get_driver_connections,
@@ -672,7 +672,7 @@ def test_lock_is_released_after_the_job_if_the_proxy_does_not_reset(monkeypatch)
 def test_a_connection_whose_client_library_is_hidden_is_closed():
     if connection.Database.__name__ != "MySQLdb":
         pytest.skip("mysqlclient only")
-    target = "django_leasequeue.private_api.mysql._load_c_functions"
+    target = "django_leasequeue.utils.private_api.mysql._load_c_functions"
     with mock.patch(target, side_effect=AttributeError):
         assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)
 

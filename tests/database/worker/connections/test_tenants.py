@@ -10,9 +10,9 @@ from asgiref.sync import sync_to_async
 from django.db import connection, connections
 
 from django_leasequeue.outcomes import Succeeded
-from django_leasequeue.worker.connections.connection_threads import DatabaseThreadPool
-from django_leasequeue.worker.patches.install import install_patches
 from django_leasequeue.worker.run import runner
+from django_leasequeue.worker.run.connection_threads import DatabaseThreadPool
+from django_leasequeue.worker.run.install_patches import install_patches
 from tests.database.worker.connections.test_session_reset import (
     VENDOR,
     fetch,

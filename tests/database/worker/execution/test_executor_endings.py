@@ -15,10 +15,10 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.execution.runs import HeldRuns, Run
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.reporting.drain import DrainProgress
 from django_leasequeue.worker.run import atomic
+from django_leasequeue.worker.run.runs import HeldRuns, Run
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory

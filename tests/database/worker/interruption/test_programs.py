@@ -13,8 +13,8 @@ import pytest
 
 from django_leasequeue import run_job
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.worker.interruption.program_marks import get_child_mark, set_mark
 from django_leasequeue.worker.interruption.programs import reap_orphans
+from django_leasequeue.worker.patches.program_marks import get_child_mark, set_mark
 from tests.support.helpers import eventually, worker_environment
 from tests.support.tasks import program_tasks as tasks
 from tests.support.tasks.program_tasks import read_pid

@@ -11,7 +11,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.signals import job_settled, job_started
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.worker.execution.runs import KilledRun
+from django_leasequeue.worker.run.runs import KilledRun
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually

@@ -12,9 +12,9 @@ from django.urls import get_urlconf, set_urlconf
 from django.utils import timezone, translation
 
 from django_leasequeue import every
-from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import before_schedule, job_started
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.chores.scheduler import Scheduler
 from tests.support.executor import ExecutorHarness
 from tests.support.job_rows import temporary_task
 from tests.support.scheduling import MANY_INTERVALS, create_schedule

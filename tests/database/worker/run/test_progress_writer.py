@@ -9,9 +9,9 @@ from django.db import connection
 
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker.execution.runs import Run
 from django_leasequeue.worker.run import progress_writer
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
+from django_leasequeue.worker.run.runs import Run
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually

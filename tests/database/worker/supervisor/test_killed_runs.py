@@ -10,9 +10,9 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater
-from django_leasequeue.worker.execution.runs import KilledRun
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.reporting.drain import DrainProgress
+from django_leasequeue.worker.run.runs import KilledRun
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.support.executor import ExecutorHarness

@@ -2,10 +2,10 @@
 
 import pytest
 
+from django_leasequeue.jobs.workflows.followers import DependencyCheckBacklog
+from django_leasequeue.jobs.workflows.groups import DependencyCheckResult
 from django_leasequeue.worker.chores import chore, dependency_checker
 from django_leasequeue.worker.chores.dependency_checker import DependencyChecker
-from django_leasequeue.workflows.followers import DependencyCheckBacklog
-from django_leasequeue.workflows.groups import DependencyCheckResult
 
 
 class ManualClock:

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from django_leasequeue.worker.execution import deadlocks
-from django_leasequeue.worker.execution.runs import Run
-from django_leasequeue.worker.run.stacks import get_current_frames
+from django_leasequeue.worker.run.runs import Run
+from django_leasequeue.worker.tracking.stacks import get_current_frames
 from tests.support.helpers import eventually
 
 

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 from django.db import connections
 
-from django_leasequeue.worker.patches.install import install_patches
+from django_leasequeue.worker.run.install_patches import install_patches
 
 
 @pytest.mark.parametrize("pool", [True, {"max_size": 8}])

@@ -5,8 +5,8 @@ import pickle
 
 import pytest
 
-from django_leasequeue.worker.patches.install import install_patches
 from django_leasequeue.worker.patches.scope import KeepPatches, wrap
+from django_leasequeue.worker.run.install_patches import install_patches
 
 
 def shout(greet, *args):

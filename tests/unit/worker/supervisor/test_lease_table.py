@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue import clock
 from django_leasequeue.conf.settings import InvalidSetting
-from django_leasequeue.queues.queue_selection import QueueSelection, shortest_lease
+from django_leasequeue.tasks.queue_selection import QueueSelection, shortest_lease
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
 TOKEN, OTHER_TOKEN = uuid.uuid4(), uuid.uuid4()

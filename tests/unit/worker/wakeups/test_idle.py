@@ -3,8 +3,8 @@
 from unittest import mock
 
 from django_leasequeue import clock
+from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.wakeups import idle
-from django_leasequeue.worker.wakeups.sleeping import Wakeup
 from tests.support.workers import options
 
 
