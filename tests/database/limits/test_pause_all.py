@@ -19,7 +19,6 @@ from django_leasequeue.monitoring.current import read_queues
 from django_leasequeue.monitoring.runs import run_counts
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.chores.heartbeat import Heartbeat
 from django_leasequeue.worker.connections.database_outage import DatabaseReachability
 from django_leasequeue.worker.reporting.drain import (
     count_due_jobs,
@@ -192,9 +191,8 @@ def test_replicas_are_skipped(monkeypatch):
     ids=["replica", "restored_dump", "independent"],
 )
 def test_writable_replica_is_recognized_by_its_workers(name, age, expected):
-    versions, seen_at = {"protocol": 4}, db.DatabaseNow(-age)
-    make_worker(name="one", versions=versions)
-    make_worker(name=name, versions=versions, last_seen_at=seen_at, using="other")
+    make_worker(name="one")
+    make_worker(name=name, last_seen_at=db.DatabaseNow(-age), using="other")
     run("pausequeue --all")
     assert paused_aliases() == expected
 
@@ -261,18 +259,6 @@ def test_wait_fails_if_the_pause_ends(sleeps):
     sleeps.append(lambda: run("resumequeue --all"))
     with pytest.raises(CommandError, match="has ended"):
         run("pausequeue --all --wait")
-
-
-def test_live_worker_of_an_earlier_release_fails_the_command(sleeps):
-    heartbeat = Heartbeat(options())
-    heartbeat.register("new", 1, [])
-    heartbeat.write_rows()
-    make_worker(name="dead", last_seen_at=db.DatabaseNow(-3600))
-    sleeps.append(lambda: make_worker(name="old", versions={"protocol": 3}))
-    for line in ("pausequeue --all --wait", "pausequeue --all"):
-        with pytest.raises(CommandError, match=r"starting jobs: old\."):
-            run(line)
-    assert paused_aliases() == ALIASES
 
 
 @commits
