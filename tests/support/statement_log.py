@@ -36,6 +36,7 @@ class StatementLog:
         self._add_calls(BaseDatabaseWrapper, "commit", Statement("COMMIT", True))
         self._add_calls(BaseDatabaseWrapper, "rollback", Statement("ROLLBACK"))
         self._add_calls(session_reset, "reset_connection", Statement("RESET"))
+        self._add_calls(session_reset, "execute_script", Statement("RESET"))
 
     def mark(self):
         """Start the next lap."""
@@ -71,7 +72,7 @@ class StatementLog:
             self._statements.append(Statement(sql, commits))
 
     def _add_calls(self, owner, name, statement):
-        self._before(owner, name, lambda _: self._statements.append(statement))
+        self._before(owner, name, lambda *_: self._statements.append(statement))
 
     def _before(self, owner, name, hook):
         function = getattr(owner, name)

@@ -50,6 +50,24 @@ def has_used_named_cursors(connection: Any) -> bool:
     return connection._named_cursor_idx > 0
 
 
+def execute_script(driver: Any, sql: str) -> int:
+    """Run several statements, and return the number of rows of the last one.
+
+    After an error, psycopg 3 returns 0 and psycopg2 raises. Notifications are dropped.
+    """
+    if not hasattr(driver, "pgconn"):  # psycopg2
+        with driver.cursor() as cursor:
+            cursor.execute(sql)
+            return cursor.rowcount
+    # A cursor would release the GIL for each statement's result, and each time cause a
+    # switch to another thread. PQexec() releases it once.
+    with driver.lock:
+        result = driver.pgconn.exec_(sql.encode())
+        while driver.pgconn.notifies():
+            pass
+    return result.ntuples
+
+
 def create_server_binding_cursor(driver: Any) -> Any:
     """Return a psycopg 3 cursor that sends parameters separately and can prepare statements."""
     from django.db.backends.postgresql.base import ServerBindingCursor

@@ -27,6 +27,7 @@ from django_leasequeue.utils.private_api.connections import (
 from django_leasequeue.utils.private_api.mysql import reset_connection
 from django_leasequeue.utils.private_api.postgresql import (
     configure_session,
+    execute_script,
     get_configured_pool,
     get_notice_and_notify_lists,
     has_used_named_cursors,
@@ -180,31 +181,16 @@ class _PostgreSQLSessionResetter(SessionResetter):
 
     def _discard_session_state(self) -> bool:
         """Discard the session's state, and return whether the session is now clean."""
-        driver, threshold = (
-            self.driver,
-            self._initial_driver_options.get("prepare_threshold"),
+        # psycopg may still use the statements that it has prepared. And an unfinished
+        # iterator() closes its cursor when it is garbage collected, so that cursor must
+        # still exist. Then only check whether any are left over, although that is slower.
+        prepares = self._initial_driver_options.get("prepare_threshold") is not None
+        last_sql = (
+            _CHECK_CURSORS_AND_PREPARED_SQL
+            if prepares or has_used_named_cursors(self.connection)
+            else _DROP_CURSORS_AND_PREPARED_SQL
         )
-        with self.connection.cursor() as cursor:
-            if threshold is None and not has_used_named_cursors(self.connection):
-                cursor.execute(self._reset_sql + _DROP_CURSORS_AND_PREPARED_SQL)
-                return True
-            # It isn't safe to drop all cursors and prepared statements here. psycopg
-            # may still use the statements that it has prepared. And an unfinished
-            # iterator() closes its cursor when it is garbage collected, so that cursor
-            # must still exist. So only check whether any are left over, although that
-            # is slower.
-            if threshold is not None:
-                # Several statements can't be prepared as one.
-                driver.prepare_threshold = None
-            cursor.execute(self._reset_sql + _CHECK_CURSORS_AND_PREPARED_SQL)
-            # Move to the last statement's result. psycopg 3 starts at the first, and
-            # psycopg2 keeps only the last.
-            while hasattr(driver, "pgconn") and cursor.nextset():
-                pass
-            is_clean = cursor.rowcount == 1
-        if threshold is not None:
-            driver.prepare_threshold = threshold
-        return is_clean
+        return execute_script(self.driver, self._reset_sql + last_sql) == 1
 
 
 # --- MySQL and MariaDB

@@ -327,6 +327,13 @@ def test_message_lists_hold_handlers_and_notifications(fresh):
 
 
 @on_postgresql
+def test_script_returns_the_row_count_of_its_last_statement(fresh):
+    fresh.ensure_connection()
+    script = "SELECT 1; SELECT generate_series(1, 3)"
+    assert postgresql.execute_script(fresh.connection, script) == 3
+
+
+@on_postgresql
 def test_third_party_backend_may_lack_a_level_and_have_its_own_pool(fresh):
     class Backend(type(fresh)):
         pool = "of the backend"

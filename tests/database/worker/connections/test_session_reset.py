@@ -23,6 +23,7 @@ from django.db.models.expressions import RawSQL
 from benchmarks.harness.distance import distant_database
 from django_leasequeue.db.derived_connections import open_derived_connection
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.utils.private_api.postgresql import get_notice_and_notify_lists
 from django_leasequeue.worker.connections import session_reset, sessions
 from django_leasequeue.worker.execution.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.run import runner
@@ -377,9 +378,7 @@ def test_backend_with_custom_get_new_connection_is_not_reused(packages):
     assert (first is second) is ("shop" not in packages)
 
 
-@pytest.mark.skipif(
-    not IS_RESET, reason="This database's session is reset without a statement"
-)
+@mysql
 def test_a_connection_whose_reset_fails_is_closed():
     def change():
         execute(SET_TENANT)
@@ -475,23 +474,25 @@ def test_psycopg_prepared_statements_are_kept(options, threshold):
 
 
 @postgresql
-def test_reset_is_one_query_through_the_django_cursor():
-    sent = []
+def test_a_connection_whose_reset_is_rejected_is_closed(monkeypatch):
+    monkeypatch.setattr(session_reset, "_DISCARD_STATE_SQL", "SELECT 1; SELECT 1 / 0; ")
+    assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)
 
-    def trace(execute, sql, *args):
-        sent.append(sql)
-        return execute(sql, *args)
 
-    def work():
-        connection.execute_wrappers.append(trace)
-        run(fetch)
-        sent.clear()
-        run(fetch)
+@postgresql
+def test_a_notification_that_arrives_with_the_reset_is_dropped(monkeypatch):
+    sql = f"{session_reset._DISCARD_STATE_SQL}LISTEN late; NOTIFY late; "
+    monkeypatch.setattr(session_reset, "_DISCARD_STATE_SQL", sql)
+    pending = []
 
-    in_worker(work)
-    query, reset = sent
-    assert query == GET_TENANT
-    assert "RESET ALL" in reset
+    def look():
+        fetch()
+        lists = get_notice_and_notify_lists(connection.connection)
+        pending.extend(item for items in lists.values() for item in items)
+
+    first, second = get_driver_connections(fetch, look)
+    assert first is second
+    assert not [item for item in pending if hasattr(item, "channel")]
 
 
 @postgresql
