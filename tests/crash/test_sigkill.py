@@ -158,6 +158,14 @@ def test_job_of_killed_worker_is_recovered_when_lease_expires(worker, announceme
     assert events[1:] == ["claimed", "worker_lost", "claimed", "succeeded"]
 
 
+def test_job_that_kills_an_in_process_worker_is_named_by_its_recovery(worker):
+    with with_worker_tasks():
+        job = worker_tasks.kill_own_process.dispatch().job
+    assert worker("--in-process").wait() == -signal.SIGKILL
+    expire_leases(Job.objects.all())
+    worker().wait_for(f"Job {job.pk}: recovered")
+
+
 @pytest.mark.slow
 def test_idle_worker_recovers_expired_lease_automatically(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job

@@ -42,7 +42,7 @@ def assert_released(job):
 )
 def test_running_job_finishes_and_no_other_starts(worker, announcement, signal_number):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
-    process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=1")
+    process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=1", "--verbosity=2")
     announcement.wait()
     process.send(signal_number)
     # Wait for the child's message, because the supervisor logs the shutdown before the

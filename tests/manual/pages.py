@@ -17,13 +17,11 @@ import re
 import shlex
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
-from unittest import mock
 
 from django.core.management import CommandError, call_command, load_command_class
 
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.testing.run_jobs import InlineWorker
-from django_leasequeue.worker.reporting.log import STDERR_FORMATTER, log_job_start
+from django_leasequeue.worker.reporting.log import STDERR_FORMATTER
 from tests.manual.shop import append_to_module
 from tests.support.processes import ROOT
 
@@ -141,14 +139,8 @@ def _run_due_jobs(arguments):
     level = logger.level
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
-
-    def log_and_run(worker, job, run=InlineWorker.run):
-        log_job_start(job)
-        return run(worker, job)
-
     try:
-        with mock.patch.object(InlineWorker, "run", log_and_run):
-            run_jobs(queues=options.queues, exclude=options.exclude, raises=False)
+        run_jobs(queues=options.queues, exclude=options.exclude, raises=False)
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)

@@ -62,6 +62,12 @@ EDITS = [
     ("tests/manual/conftest.py", "assert check_dedup_id_placeholders() == []", "pass"),
     # The other mode patches a private package that is gone.
     ("tests/manual/guesses.py", '["normal", "neutral"]', '["normal"]'),
+    # The start of a run is logged at DEBUG.
+    (
+        "docs/guide/workers.md",
+        "2026-12-27 16:43:03,156 INFO [3477] Job 1 (shop.tasks.send_receipt) starts\n",
+        "",
+    ),
     # The admin's button for a succeeded job is "Start over".
     ("tests/manual/guide/test_admin.py", "/retry/", "/start_over/"),
     # A failed job's own page needs no "Resume workflow", since its "Retry" does that.
