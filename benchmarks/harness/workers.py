@@ -15,7 +15,8 @@ from benchmarks.harness.database import ROOT, environment
 from benchmarks.harness.record import StartRecords
 from django_leasequeue import clock
 
-RUNJOBS = ["django", "runjobs", "--verbosity=0"]
+# At the default verbosity, since users pay for the log records too.
+RUNJOBS = ["django", "runjobs"]
 # Seconds before a wait times out. This is generous, because the machine may be busy.
 WAIT_TIMEOUT_SECONDS = 300.0
 _STOP_TIMEOUT_SECONDS = 30.0

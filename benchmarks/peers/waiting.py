@@ -66,7 +66,6 @@ class Setup:
             options += ["--without-gossip", "--without-mingle", "--without-heartbeat"]
             return WorkerCommand([*app, *options], self.processes, variables)
         module = ["django", "procrastinate", "worker", f"--concurrency={each}"]
-        variables["PROCRASTINATE_LOG_LEVEL"] = "warning"
         return WorkerCommand(module, self.processes, variables)
 
     def get_database_settings(self) -> dict[str, Any]:

@@ -61,7 +61,6 @@ if __name__ == "__main__":
         "name": "peers",
         "system_database_url": database_url(),
         "max_executor_threads": THREADS,
-        "log_level": "WARNING",
         # Save the round trip that tests a pooled connection before each use.
         "db_engine_kwargs": {"pool_pre_ping": False},
     }

@@ -36,7 +36,7 @@ SYSTEM = System(
     "WHERE status IN ('READY', 'RUNNING') LIMIT 1",
     client=Client,
     configs={
-        "default": one_per_process("django", "db_worker", "--no-startup-delay", "-v0"),
+        "default": one_per_process("django", "db_worker", "--no-startup-delay"),
     },
     pick_up_config="default",
     real_jobs_config="default",

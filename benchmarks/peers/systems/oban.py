@@ -47,8 +47,8 @@ class Client(AsyncClientBase):
 def start(size: str) -> None:
     """Replace this process with `oban start`."""
     command = os.path.join(os.path.dirname(sys.executable), "oban")
-    options = ["--dsn", database_url(), "--log-level", "WARNING"]
-    options += ["--queues", f"default:{size}", "--cron-modules", TASKS]
+    options = ["--dsn", database_url(), "--queues", f"default:{size}"]
+    options += ["--cron-modules", TASKS]
     os.execv(sys.executable, [sys.executable, command, "start", *options])
 
 

@@ -4,7 +4,6 @@ from benchmarks.peers.system import System, WorkerCommand, one_per_process
 
 TASKS = "benchmarks.peers.systems.procrastinate_tasks"
 WORKER = ["django", "procrastinate", "worker"]
-QUIET = {"PROCRASTINATE_LOG_LEVEL": "warning"}
 
 
 class Client:
@@ -34,7 +33,7 @@ def worker_for(workload) -> WorkerCommand | None:
     # Releasing a lock wakes no worker. A worker with spare threads would wait for its
     # next poll, whereas one with a single thread fetches the next job at once.
     threads = 1 if workload.keys == 1 else 10
-    return WorkerCommand([*WORKER, f"--concurrency={threads}"], variables=QUIET)
+    return WorkerCommand([*WORKER, f"--concurrency={threads}"])
 
 
 SYSTEM = System(
@@ -44,9 +43,9 @@ SYSTEM = System(
     "WHERE status IN ('todo', 'doing') LIMIT 1",
     client=Client,
     configs={
-        "default (1 at once), async": one_per_process(*WORKER, **QUIET),
+        "default (1 at once), async": one_per_process(*WORKER),
         "10 at once, in threads": one_per_process(
-            *WORKER, "--concurrency", "10", IN_THREAD="1", **QUIET
+            *WORKER, "--concurrency", "10", IN_THREAD="1"
         ),
     },
     pick_up_config="default (1 at once), async",
