@@ -105,7 +105,10 @@ _ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
 
 
 def limit_option_to_json(option: Concurrency | Rate) -> dict[str, Any]:
-    """Convert an option to a dict, without the default cost, which 0.4.0 would reject."""
+    """Convert an option to a dict, without the default cost.
+
+    The dict enters the digest of a schedule's definition, so its form must not change.
+    """
     return dict(item for item in asdict(option).items() if item != ("cost", 1))
 
 

@@ -66,7 +66,7 @@ def build_schedule_times(
 def expand_cron_shortcut(text: str) -> str:
     """Return the five fields for a shortcut such as "@daily", and other lines unchanged.
 
-    Only the fields are stored, since workers of earlier releases can't read a shortcut.
+    Only the fields are stored, so that the code that reads a schedule needs no shortcuts.
     """
     if text.startswith("@") and text.lower() not in _CRON_SHORTCUTS:
         raise ValueError(

@@ -6,12 +6,11 @@ A value that has only JSON's own types is written as plain JSON. Any other text 
 deliberately invalid JSON, for two reasons:
 
 - No dict or string of a user can be mistaken for a typed value.
-- Earlier releases refuse to run a job with such arguments, and write the text back
-  unchanged. A tag inside valid JSON would reach their tasks as a dict.
+- A program that reads only JSON fails on it, instead of taking a tag for a dict.
 
 The name before the parenthesis is looked up in _SCALAR_TYPES, and is never imported or
 called. Any other name is loaded as an AnnotatedValue. A pickled job refers to that class
-by its path, so this module must not move.
+by its path, so users must clear their cached jobs if it moves.
 """
 
 import json

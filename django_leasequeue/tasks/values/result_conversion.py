@@ -1,8 +1,8 @@
 """Convert a result to and from its stored form, by the return annotation.
 
-Results are stored as earlier releases store them, with tuples as lists and members of
-str and int enums as their values, because processes of those releases still read them.
-They are rebuilt from the return annotation alone, and so are the keys of their dicts.
+Results are stored with tuples as lists and members of str and int enums as their values,
+so that a process which can't import the task still reads plain values. They are rebuilt
+from the return annotation alone, and so are the keys of their dicts.
 A dataclass is stored in the same form as an argument.
 """
 

@@ -13,7 +13,6 @@ from django.utils import timezone
 
 import django_leasequeue
 from django_leasequeue import Rate
-from django_leasequeue.backend import LeaseTask
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
@@ -96,18 +95,6 @@ def test_result_outlives_a_rename():
         pickled = pickle.dumps(export.enqueue(4))
     with deployed(name="export_order", aliases=[f"{MODULE}.export"]) as renamed:
         assert pickle.loads(pickled).task.func is renamed.func
-
-
-def test_pickle_of_an_earlier_release_may_have_a_removed_option():
-    class EarlierTask:
-        def __reduce__(self):
-            values = {"func": f"{MODULE}.export", "priority": 3, "meta": {"by": 3}}
-            return LeaseTask._reconstruct, (values | {"timeout": 9, "removed": True},)
-
-    with deployed() as export:
-        loaded = pickle.loads(pickle.dumps(EarlierTask()))
-    assert (loaded.func, loaded.timeout) == (export.func, export.timeout)
-    assert (loaded.priority, loaded.meta) == (3, {"by": 3})
 
 
 def test_result_of_a_removed_task_is_refused():

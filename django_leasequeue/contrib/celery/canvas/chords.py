@@ -38,7 +38,8 @@ def wait_for_header(run: Run, task: Any) -> None:
     The task itself would read the states one by one, and record a retry for each poll.
     """
     context, kwargs = run.context, run.message.kwargs
-    # Workers of earlier releases store this record, and then send the body at once.
+    # Nothing writes this record any more, but a database may still hold one. It means
+    # that a run has gone on to send the body.
     unlocked_key = f"chord-unlocked:{context.idempotency_key}"
     if context.redelivered and Record.objects.get_value(unlocked_key):
         run.is_reported = True  # The body may be running, so it must not be failed.
