@@ -1,4 +1,4 @@
-"""Fill in the placeholders of keys and dedup ids, such as "order:{order_id}".
+"""Compute a job's keys from its arguments, as for the placeholder in "order:{order_id}".
 
 Only the options of @task have placeholders. Any other key is used literally, and is
 refused if it looks as though it had one. Here a dedup id counts as a key.
@@ -8,19 +8,28 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import Enum
+from functools import cached_property, lru_cache
 from string import Formatter
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH, Dedup
-from django_leasequeue.conf.limits import Concurrency, Rate
-from django_leasequeue.conf.share import Share
+from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH, Dedup, as_dedup
+from django_leasequeue.conf.limits import (
+    Concurrency,
+    Limit,
+    Rate,
+    normalize_concurrency_option,
+    normalize_rate_option,
+)
+from django_leasequeue.conf.share import Share, as_share
+from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.tasks.values.conversion import mark_without_annotations
+from django_leasequeue.tasks.values.copying import copy_items
 from django_leasequeue.tasks.values.rows import RowReference
 from django_leasequeue.utils import user_code
 from django_leasequeue.utils.typed_json import SCALAR_CLASSES
@@ -88,25 +97,121 @@ def validate_key_format(
             raise ValueError(f"{description} names {name!r}, {_HIDDEN_ADVICE}")
 
 
-def with_formatted_key(
-    option: _Option, task: TaskOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> _Option:
-    """Return a copy of `option` with the task's arguments substituted into its key.
+class TaskKeys:
+    """The dedup id, limits and share that a task's options give one job.
 
-    The arguments must match the task's signature. Raise TypeError if the key uses an
-    argument that is not a single value, such as a list. Raise ValueError if the resulting
-    key is empty or too long, or would show a hidden value.
+    The arguments and `trace_context` are in their stored form. The arguments are rebuilt
+    and bound at most once, and only if a key needs them. Pass `is_plain` if they are known
+    to need no rebuilding.
+
+    The methods raise TypeError if the arguments don't fit the task, or if a key uses one
+    that is not a single value, such as a list. They raise ValueError if a key is empty or
+    too long, or would show a hidden value.
     """
-    template = _get_key(option)
-    if "{" not in template and "}" not in template:
-        return option
-    bound = task.signature.bind(*args, **kwargs)
-    bound.apply_defaults()
-    values = {}
-    for _, name, _, _ in Formatter().parse(template):
-        if name is None:
-            continue
-        if not isinstance(value := bound.arguments[name], _KEY_ARGUMENT_TYPES):
+
+    def __init__(
+        self,
+        task: TaskOptions,
+        args: Any,
+        kwargs: Any,
+        trace_context: Any = None,
+        *,
+        is_plain: bool = False,
+    ) -> None:
+        self._task, self._stored = task, (args, kwargs)
+        self._trace_context, self._is_plain = trace_context, is_plain
+
+    @cached_property
+    def arguments(self) -> tuple[Any, Any]:
+        """The args and kwargs as the task receives them, but with references to rows."""
+        if self._is_plain:
+            return self._stored
+        return rebuild_arguments(self._task, *self._stored, self._trace_context)
+
+    def get_dedup(self) -> Dedup | None:
+        """Return the job's Dedup, or None."""
+        option = self._task.dedup
+        if not callable(option):
+            dedup = as_dedup(option)
+            return dedup and self._fill_in(dedup)
+        if dedup := as_dedup(self._call(option)):
+            reject_placeholders(self._task, dedup, self._stored)
+        return dedup
+
+    def get_concurrency(self) -> list[Concurrency]:
+        """Return the job's concurrency limits."""
+        if callable(self._task.concurrency):
+            return self._compute_limits("concurrency", normalize_concurrency_option)
+        return [*map(self._fill_in, self._task.concurrency_keys)]
+
+    def get_rates(self) -> list[Rate]:
+        """Return the job's rate limits."""
+        if callable(self._task.rate):
+            return self._compute_limits("rate", normalize_rate_option)
+        return [*map(self._fill_in, self._task.rates)]
+
+    def get_share(self) -> Share | None:
+        """Return the job's Share, or None."""
+        share = as_share(self._task.share)
+        return share and self._fill_in(share)
+
+    def get_limits(self) -> list[Limit]:
+        """Return the job's concurrency and rate limits."""
+        options: list[Concurrency | Rate] = [*self.get_concurrency(), *self.get_rates()]
+        return [*map(Limit.from_option, options)]
+
+    def get_fixed_limits(self) -> list[Limit]:
+        """Return the job's limits, except those that a function would give."""
+        task = self._task
+        options: list[Concurrency | Rate] = [*task.concurrency_keys, *task.rates]
+        return [Limit.from_option(self._fill_in(option)) for option in options]
+
+    def _call(self, function: Callable[..., Any]) -> Any:
+        """Call an option's function with copies of the arguments, since it may mutate them."""
+        args, kwargs = map(copy_items, self.arguments)
+        return function(*args, **kwargs)
+
+    def _compute_limits(
+        self, name: str, normalize: Callable[[Any], tuple[_Option, ...]]
+    ) -> list[_Option]:
+        task = self._task
+        value = self._call(getattr(task, name))
+        try:
+            limits = list(normalize(value))
+        except (TypeError, ValueError) as error:
+            raise type(error)(
+                f"The {name} function of {task.name!r} returned an invalid value: {error}"
+            ) from None
+        reject_placeholders(task, limits, self._stored)
+        return limits
+
+    @cached_property
+    def _arguments_by_name(self) -> dict[str, Any]:
+        args, kwargs = self.arguments
+        bound = self._task.signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound.arguments
+
+    def _fill_in(self, option: _Option) -> _Option:
+        """Return a copy of an option with the arguments substituted into its key."""
+        if not has_braces(option):
+            return option
+        template = _get_key(option)
+        values = {
+            name: self._get_placeholder_value(name, option)
+            for name in _get_placeholder_names(template)
+        }
+        field = "id" if isinstance(option, Dedup) else "key"
+        changes: dict[str, Any] = {field: template.format_map(values)}
+        try:
+            return replace(option, **changes)
+        except ValueError as error:
+            description = _describe_key(option, self._task.name)
+            raise ValueError(f"{description}, with these arguments: {error}") from None
+
+    def _get_placeholder_value(self, name: str, option: KeyedOption) -> Any:
+        task, value = self._task, self._arguments_by_name[name]
+        if not isinstance(value, _KEY_ARGUMENT_TYPES):
             raise TypeError(
                 f"{_describe_key(option, task.name)} needs a string, a number or a row "
                 f"for {name}, not {type(value).__name__}."
@@ -122,15 +227,18 @@ def with_formatted_key(
         if redaction and redaction.hides(name, mark_without_annotations(value)):
             description = _describe_key(option, task.name)
             raise ValueError(f"{description} names {name!r}, {_HIDDEN_ADVICE}")
-        values[name] = _normalize_argument(value)
-    field = "id" if isinstance(option, Dedup) else "key"
-    changes: dict[str, Any] = {field: template.format_map(values)}
-    try:
-        return replace(option, **changes)
-    except ValueError as error:
-        raise ValueError(
-            f"{_describe_key(option, task.name)}, with these arguments: {error}"
-        ) from None
+        return _normalize_argument(value)
+
+
+def has_braces(option: KeyedOption | str) -> bool:
+    """Return whether a key has a placeholder or a literal brace."""
+    key = _get_key(option)
+    return "{" in key or "}" in key
+
+
+@lru_cache(maxsize=1024)
+def _get_placeholder_names(template: str) -> tuple[str, ...]:
+    return tuple(name for _, name, _, _ in Formatter().parse(template) if name)
 
 
 def _normalize_argument(value: Any) -> Any:

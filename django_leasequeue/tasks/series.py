@@ -10,11 +10,12 @@ from copy import deepcopy
 from datetime import datetime, timedelta
 from operator import attrgetter, is_
 from types import NoneType
-from typing import NamedTuple
+from typing import Any
 
 from django_leasequeue.clock import Inherit
 from django_leasequeue.conf import conf
 from django_leasequeue.conf.dedup import Dedup
+from django_leasequeue.conf.limits import Concurrency, Rate
 from django_leasequeue.conf.share import Share
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
@@ -25,11 +26,11 @@ from django_leasequeue.tasks.job_spec import (
     dump_arguments,
     prepare_job,
 )
-from django_leasequeue.tasks.limit_origins import copy_origin
+from django_leasequeue.tasks.keys import has_braces, reject_hidden_values
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.origins import get_dispatch_origin
 from django_leasequeue.tasks.values import serialization
-from django_leasequeue.tasks.values.names import record_names
+from django_leasequeue.tasks.values.names import replace_names
 
 # The jobs of a batch may refer to the same Python object for an option or column only if
 # it has one of these types. Any other type is assumed to be mutable.
@@ -41,45 +42,53 @@ _IMMUTABLE_TYPES = (
     datetime,
     timedelta,
     Inherit,
+    Concurrency,
     Dedup,
     Group,
+    Rate,
     Share,
 )
 _get_prepared_job_fields = attrgetter(*PreparedJob.__dataclass_fields__)
 
 
-class JobSeries(NamedTuple):
+class JobSeries:
     """Consecutive jobs in a batch that differ only in their arguments."""
 
-    first: PreparedJob
-    # The serialized arguments of every job in the series, including the first.
-    args: list[str]
-    kwargs: list[str]
+    __slots__ = ("args", "first", "kwargs", "trace_contexts")
 
-    @classmethod
-    def from_job(cls, first: PreparedJob) -> "JobSeries":
-        """Return a series of one job."""
-        return cls(
-            first, [first.arguments_json["args"]], [first.arguments_json["kwargs"]]
+    def __init__(self, first: PreparedJob) -> None:
+        self.first = first
+        # The serialized arguments of every job in the series, including the first.
+        self.args, self.kwargs = [first.args_text], [first.kwargs_text]
+        # These differ in the names that they record for the arguments.
+        self.trace_contexts = [first.trace_context]
+
+    def add(self, spec: JobSpec, task: TaskOptions, max_bytes: int) -> int:
+        """Validate and add a spec's arguments, and return the length of their JSON."""
+        args, kwargs, names = dump_arguments(spec, task, max_bytes)
+        if task.redaction is not None and (labels := self.first.labels):
+            reject_hidden_values(task, labels, *serialization.load_many([args, kwargs]))
+        context = self.first.trace_context
+        self.args.append(args)
+        self.kwargs.append(kwargs)
+        self.trace_contexts.append(
+            replace_names(context, names) if context or names else None
         )
+        return len(args) + len(kwargs)
 
     def jobs(self) -> list[PreparedJob]:
         """Return a PreparedJob for every job in the series."""
-        return [
-            self.first,
-            *map(self.copy_job_with_arguments, self.args[1:], self.kwargs[1:]),
-        ]
+        return [self.first, *map(self._build_job, range(1, len(self.args)))]
 
-    def copy_job_with_arguments(self, args_text: str, kwargs_text: str) -> PreparedJob:
-        """Return a copy of the first job with different arguments."""
-        args, kwargs = serialization.load_many([args_text, kwargs_text])
-        job = PreparedJob(
-            *_get_prepared_job_fields(self.first)
-        )  # Faster than replace().
+    def _build_job(self, index: int) -> PreparedJob:
+        # This is faster than dataclasses.replace().
+        job = PreparedJob(*_get_prepared_job_fields(self.first))
+        job.args_text, job.kwargs_text = self.args[index], self.kwargs[index]
+        args, kwargs = serialization.load_many([job.args_text, job.kwargs_text])
         job.values = job.values | {"args": args, "kwargs": kwargs}
-        job.arguments_json = {"args": args_text, "kwargs": kwargs_text}
-        job.trace_context = job.trace_context and deepcopy(job.trace_context)
-        job.json_length = len(args_text) + len(kwargs_text)
+        context = self.trace_contexts[index]
+        job.trace_context = context and deepcopy(context)
+        job.json_length = len(job.args_text) + len(job.kwargs_text)
         return job
 
 
@@ -93,14 +102,11 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
     spec_list: list[JobSpec] = []
     batch: list[JobSeries] = []
     max_bytes = conf.max_argument_bytes
-    # The task of the previous spec. If the next spec has the same task and options,
-    # only its arguments need validating. None turns this shortcut off.
-    task: TaskOptions | None = None
-    options = DEFAULT_OPTION_VALUES
-    # Whether the task takes numbered enums or named tuples, whose names each job stores.
-    is_numbered = False
     max_jobs, max_total_bytes = conf.max_dispatch_jobs, conf.max_dispatch_bytes
     total_bytes = link_count = 0
+    # The task and the options of the last series.
+    task: TaskOptions | None = None
+    options = DEFAULT_OPTION_VALUES
     for spec in specs:
         try:
             if (
@@ -115,30 +121,13 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                     if options is DEFAULT_OPTION_VALUES
                     else all(map(is_, spec[3:], options))
                 )
+                and (
+                    len(batch[-1].args) > 1
+                    or _can_repeat(batch[-1].first, task, options)
+                )
+                and get_dispatch_origin() == batch[-1].first.dispatched_by
             ):
-                series = batch[-1]
-                args, kwargs = dump_arguments(spec, task, max_bytes)
-                total_bytes += len(args) + len(kwargs)
-                origin, context = get_dispatch_origin(), series.first.trace_context
-                if is_numbered:
-                    context = record_names(
-                        task, *serialization.load_many([args, kwargs])
-                    )
-                    if task.redaction is not None:
-                        context = task.redaction.record_parameters(context)
-                    context = copy_origin(series.first.trace_context, context)
-                if (
-                    origin == series.first.dispatched_by
-                    and context == series.first.trace_context
-                ):
-                    series.args.append(args)
-                    series.kwargs.append(kwargs)
-                else:
-                    batch.append(
-                        JobSeries.from_job(series.copy_job_with_arguments(args, kwargs))
-                    )
-                    batch[-1].first.dispatched_by = origin
-                    batch[-1].first.trace_context = context
+                total_bytes += batch[-1].add(spec, task, max_bytes)
             else:
                 prepared = prepare_job(spec)
                 total_bytes += prepared.json_length
@@ -146,19 +135,10 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
                     # Each spec has its own copy of the list.
                     link_count += len(spec.after)
                     check_link_count(link_count)
-                batch.append(JobSeries.from_job(prepared))
-                task = registry.resolve(spec.task)
-                is_numbered = (
-                    task.framework_adapter is None
-                    and task.annotations.has_numbered_parameters
-                )
-                if not _can_reuse_prepared_job(spec, task, prepared):
-                    task = None
-                options = (
-                    DEFAULT_OPTION_VALUES
-                    if spec[3:] == DEFAULT_OPTION_VALUES
-                    else spec[3:]
-                )
+                batch.append(JobSeries(prepared))
+                task, options = registry.resolve(spec.task), spec[3:]
+                if options == DEFAULT_OPTION_VALUES:
+                    options = DEFAULT_OPTION_VALUES
             if len(spec_list) >= max_jobs:
                 raise _too_large_error(f"{max_jobs:,} jobs", "MAX_DISPATCH_JOBS")
             if total_bytes > max_total_bytes:
@@ -193,21 +173,21 @@ def check_link_count(count: int) -> None:
         )
 
 
-def _can_reuse_prepared_job(
-    spec: JobSpec, task: TaskOptions, prepared: PreparedJob
+def _can_repeat(
+    prepared: PreparedJob, task: TaskOptions, options: tuple[Any, ...]
 ) -> bool:
     """Return whether a prepared job can be copied for later specs with other arguments.
 
     Copying saves validating the same task and options again. It is unsafe if:
 
     - the task derives options, such as a dedup id, from the arguments;
-    - a key or group label might contain a later job's hidden argument;
+    - a key has braces, which are refused or accepted depending on the arguments;
     - an option is mutable, since it may have changed by the next spec;
     - a column value is mutable, since Job instances would then share it.
     """
-    if task.has_argument_dependent_options or (task.redaction and prepared.labels):
+    if task.has_argument_dependent_options or any(map(has_braces, prepared.labels)):
         return False
     # Leave the arguments out of the check, since each job gets its own.
     columns = prepared.values | {"args": None, "kwargs": None}
-    values = (*spec[3:], *columns.values())
+    values = (*options, *columns.values())
     return all(isinstance(value, _IMMUTABLE_TYPES) for value in values)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from django_leasequeue.utils.storable_text import find_unstorable_character
+
 # Maximum length of a queue name, in characters.
 MAX_QUEUE_NAME_LENGTH = 100
 # The largest value that a PositiveIntegerField can store on every database.
@@ -88,7 +90,7 @@ def check_storable_string(label: str, value: Any, max_length: int) -> str:
         raise ValueError(
             f"The {label} {value!r} contains a NUL, which PostgreSQL can't store."
         )
-    if any("\ud800" <= character <= "\udfff" for character in value):
+    if find_unstorable_character(value):
         raise ValueError(
             f"The {label} {value!r} contains an unpaired surrogate, which is not valid Unicode."
         )

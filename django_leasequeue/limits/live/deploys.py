@@ -19,7 +19,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits.limit_keys import get_own_limits
 from django_leasequeue.limits.live.task_keys import save_and_unblock
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.keys import reject_hidden_values
+from django_leasequeue.tasks.keys import TaskKeys, reject_hidden_values
 from django_leasequeue.tasks.limit_origins import (
     LimitOrigin,
     get_code_digest,
@@ -27,7 +27,6 @@ from django_leasequeue.tasks.limit_origins import (
     hash_values,
 )
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.values.arguments import rebuild_arguments
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -124,7 +123,7 @@ def _get_fixed_limits(
     """Return the task's fixed limits for a job, or None if their keys can't be filled in."""
     arguments = job.args, job.kwargs, job.trace_context
     try:
-        declared = task.get_fixed_limits_for_args(*rebuild_arguments(task, *arguments))
+        declared = TaskKeys(task, *arguments).get_fixed_limits()
         reject_hidden_values(task, (limit.key for limit in declared), *arguments)
     except Exception:  # The arguments no longer fit, or a key would show a secret.
         return None

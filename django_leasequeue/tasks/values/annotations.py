@@ -14,7 +14,6 @@ from django_leasequeue.tasks.values.choices import (
     Unresolved,
     get_key_classes,
     get_namespace,
-    is_tuple_class,
     iter_choices,
     iter_nested_choices,
 )
@@ -65,14 +64,26 @@ class TaskAnnotations:
         }
 
     def mark_arguments(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+        self,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        on_marked: Callable[[AnnotatedValue, type], None],
     ) -> tuple[list[Any], dict[str, Any]]:
         """Replace the values whose classes the annotations name with AnnotatedValues.
 
         Arguments that were read from a job have AnnotatedValues already, which are
         checked. All other values are left for serialization.dump() to accept or reject.
+        `on_marked` is called with the stored form and class of each enum member and tuple.
         """
-        return self._convert_arguments(args, kwargs, mark_argument, prepare_argument)
+
+        def mark(value: Any, classes: list[type]) -> Any:
+            marked = mark_argument(value, classes)
+            is_marked = type(marked) is AnnotatedValue and marked.is_checked
+            if is_marked and issubclass(type(value), (Enum, tuple)):
+                on_marked(marked, type(value))
+            return marked
+
+        return self._convert_arguments(args, kwargs, mark, prepare_argument)
 
     def rebuild_arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -105,11 +116,6 @@ class TaskAnnotations:
             return value if cls is None else function(value, cls)
 
         return self._convert_arguments(args, kwargs, lambda value, _: value, prepare)
-
-    @cached_property
-    def has_numbered_parameters(self) -> bool:
-        """Whether an argument may hold a named tuple, or an enum member that is a number."""
-        return any(map(_is_numbered, self._iter_classes(*self._signature.parameters)))
 
     @cached_property
     def has_row_or_record_parameters(self) -> bool:
@@ -213,9 +219,3 @@ def _needs_conversion(choice: Choice) -> bool:
     return (
         has_other_keys or issubclass(cls, tuple | Enum) or is_row_or_record_class(cls)
     )
-
-
-def _is_numbered(cls: type) -> bool:
-    if issubclass(cls, Enum):
-        return any(type(member.value) is int for member in cls.__members__.values())
-    return cls is not tuple and is_tuple_class(cls)

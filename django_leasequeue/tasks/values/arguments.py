@@ -21,7 +21,7 @@ from django_leasequeue.tasks.values.conversion import (
     iter_instances,
     map_items,
 )
-from django_leasequeue.tasks.values.names import apply_names
+from django_leasequeue.tasks.values.names import Names, add_names, apply_names
 from django_leasequeue.tasks.values.rows import RowReference, fetch_rows
 
 if TYPE_CHECKING:
@@ -35,18 +35,23 @@ def dump_typed_arguments(
     kwargs: dict[str, Any],
     max_bytes: int,
     annotations: TaskAnnotations | None = None,
-) -> tuple[str, str]:
-    """Return the texts to store for args and kwargs. Raise the errors of serialization.dump()."""
+) -> tuple[str, str, Names]:
+    """Return the texts to store for args and kwargs, and the names to store beside them.
+
+    Raise the errors of serialization.dump().
+    """
+    names: Names = {}
     if task.framework_adapter is not None:
-        return _dump(task, args, kwargs, max_bytes=max_bytes)
-    # Most arguments are stored as they are. Check those of a task that takes rows anyway,
-    # in order to refuse an id in the place of a row.
-    with suppress(TypeError):
-        texts = _dump(task, args, kwargs, max_bytes=max_bytes, typed=True)
-        if not task.takes_rows:
-            return texts
-    args, kwargs = (annotations or task.annotations).mark_arguments(args, kwargs)
-    return _dump(task, args, kwargs, max_bytes=max_bytes, typed=True, members=True)
+        return *_dump(task, args, kwargs, max_bytes=max_bytes), names
+    # Most arguments are stored as they are, without evaluating an annotation. Those of a
+    # task that takes rows are always marked, in order to refuse an id in the place of a row.
+    if not task.takes_rows:
+        with suppress(TypeError):
+            return *_dump(task, args, kwargs, max_bytes=max_bytes, typed=True), names
+    annotations = annotations or task.annotations
+    args, kwargs = annotations.mark_arguments(args, kwargs, partial(add_names, names))
+    texts = _dump(task, args, kwargs, max_bytes=max_bytes, typed=True, members=True)
+    return *texts, names
 
 
 def _dump(
@@ -68,7 +73,7 @@ def with_received_arguments(
     Only the task decides whether an enum member is stored as a member or as its value.
     """
     args, kwargs = list(recurrence.args), dict(recurrence.kwargs or {})
-    texts = dump_typed_arguments(task, args, kwargs, sys.maxsize, annotations)
+    *texts, _ = dump_typed_arguments(task, args, kwargs, sys.maxsize, annotations)
     args, kwargs = annotations.rebuild_arguments(*serialization.load_many(texts))
     return replace(recurrence, args=args, kwargs=kwargs)
 

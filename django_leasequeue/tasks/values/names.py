@@ -32,26 +32,40 @@ PARAMETERS_KEY = "parameters"
 #: The parameters of a job whose arguments are for different versions of its task. They
 #: match no version, so that all arguments stay hidden, also after a rollback.
 MIXED_PARAMETERS = ["?"]
+Names = dict[str, list[str]]
 
 
 def record_names(task: TaskOptions, args: Any, kwargs: Any) -> dict[str, Any] | None:
     """Return the trace context for arguments in their stored form, or None if they need none."""
-    if not (
-        find_annotated_value([args, kwargs])
-        and task.annotations.has_numbered_parameters
-    ):
+    if find_annotated_value([args, kwargs]) is None:
         return None
-    names: dict[str, list[str]] = {}
+    names: Names = {}
 
-    def record(value: AnnotatedValue, cls: Any) -> AnnotatedValue:
-        if found := _get_names(value, cls):
-            key = _get_key(value, cls)
-            # Two classes may have the same name, and then neither's names apply.
-            names[key] = found if names.get(key, found) == found else []
+    def record(value: AnnotatedValue, cls: type) -> AnnotatedValue:
+        add_names(names, value, cls)
         return value
 
     task.annotations.map_annotated_values(args, kwargs, record)
-    return {NAMES_KEY: names} if names else None
+    return replace_names(None, names)
+
+
+def add_names(names: Names, value: AnnotatedValue, cls: type) -> None:
+    """Add the names that a stored value of this class needs, if any."""
+    if found := _get_names(value, cls):
+        key = _get_key(value, cls)
+        # Two classes may have the same name, and then neither's names apply.
+        names[key] = found if names.get(key, found) == found else []
+
+
+def replace_names(
+    trace_context: dict[str, Any] | None, names: Names
+) -> dict[str, Any] | None:
+    """Return a new job's trace context with these names instead of its own."""
+    context = dict(trace_context or ())
+    context.pop(NAMES_KEY, None)
+    if names:
+        context[NAMES_KEY] = names
+    return context or None
 
 
 def get_name_columns(stored: Any, new: dict[str, Any] | None) -> dict[str, Any]:

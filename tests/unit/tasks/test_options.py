@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from django_leasequeue import Dedup
+from django_leasequeue.tasks.keys import TaskKeys
 from django_leasequeue.tasks.options import TaskOptions
 
 
@@ -141,7 +142,8 @@ def test_context_needs_a_parameter():
 )
 def test_dedup_for(dedup, expected):
     """`dedup` is a string, a Dedup, or a function of the arguments that may return None."""
-    assert options(lambda a: None, dedup=dedup).get_dedup_for_args([7], {}) == expected
+    task = options(lambda a: None, dedup=dedup)
+    assert TaskKeys(task, [7], {}).get_dedup() == expected
 
 
 @pytest.mark.parametrize("given", [OSError, [OSError], (OSError,)])

@@ -23,7 +23,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits
 from django_leasequeue.states import FINAL
 from django_leasequeue.tasks.job_spec import prepare_job
-from django_leasequeue.tasks.keys import validate_key_format, with_formatted_key
+from django_leasequeue.tasks.keys import TaskKeys
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.views import HealthView, MetricsView
 from tests import tasks
@@ -191,12 +191,12 @@ def test_an_interval_is_plain_digits(text):
 )
 def test_key_that_passes_validation_can_be_formatted(parts):
     key = Concurrency("".join(parts[:5]))
-    task = TaskOptions(name="task", func=lambda a: None)
     try:
-        validate_key_format("task", key, task.signature)
+        task = TaskOptions(name="task", func=lambda a: None, concurrency=key)
     except ValueError:
         return
-    assert with_formatted_key(key, task, [7], {}).key == key.key.format(a=7)
+    [filled] = TaskKeys(task, [7], {}).get_concurrency()
+    assert filled.key == key.key.format(a=7)
 
 
 @seeded

@@ -47,7 +47,7 @@ def task_with(annotation):
 
 
 def receive(task, *args, **kwargs):
-    texts = dump_typed_arguments(task, list(args), kwargs, 10**6)
+    *texts, _ = dump_typed_arguments(task, list(args), kwargs, 10**6)
     return rebuild_arguments(task, *serialization.load_many(texts))
 
 
