@@ -13,10 +13,11 @@ from django_leasequeue.monitoring.current import (
     running,
 )
 from django_leasequeue.monitoring.errors.failure_counts import (
+    LastFailure,
     read_last_failures,
 )
 from django_leasequeue.monitoring.health import Health, Limits, evaluate_health
-from django_leasequeue.monitoring.trends import History, LastFailure, read_chart_history
+from django_leasequeue.monitoring.trends import History, read_chart_history
 
 
 @dataclass(frozen=True, slots=True)

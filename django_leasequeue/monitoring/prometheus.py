@@ -146,7 +146,7 @@ def _collect_usage_metrics(
     usage = sum_thread_usage(worker.usage for worker in live_workers)
     for name, help_text in _USAGE_GAUGES.items():
         if usage is None and live_workers:
-            # Only earlier releases are running. A gauge without a sample means unknown.
+            # No worker has reported its usage yet. A gauge without a sample means unknown.
             yield GaugeMetricFamily(f"leasequeue_{name}", help_text)
         else:
             yield _build_gauge(name, help_text, getattr(usage, name, 0))

@@ -4,6 +4,9 @@ Counting finished jobs on every chart request would scan a day's jobs: for a mil
 jobs, that takes 0.5 s on PostgreSQL and 4 s on MySQL. Instead, a worker counts each
 minute once after it ends (record_minute_counts()), and the charts read the stored counts
 (read_chart_history()).
+
+The counts in runs/ can't replace these. They count runs, in periods of ten minutes or more,
+and so lack the dispatches and the jobs that end without a run, as by a cancel.
 """
 
 from collections import Counter, defaultdict
@@ -24,37 +27,6 @@ HOUR_CHART_BARS, DAY_CHART_BARS = 60, 96
 # Workers normally store the job counts for a minute within this time after it ends. If
 # they take longer, the chart shows the missing minutes as a gap.
 _MAX_MINUTE_COUNTS_LAG = timedelta(minutes=3)
-
-
-# Failures and LastFailure are used by failure_counts.py. They are defined here because
-# pickles name the module, and releases may share a cached result of figures().
-@dataclass(frozen=True, slots=True)
-class Failures(AsDictMixin):
-    """The number of permanently failed jobs of one task in one queue.
-
-    `count` is capped at 1,000, and `more` is whether there are more.
-    """
-
-    queue: str
-    task: str
-    count: int
-    more: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class LastFailure(AsDictMixin):
-    """The most recently failed job of a queue and task. `ago` is the seconds since it failed.
-
-    `exception_class` is "" if the error is unknown. The error message is omitted,
-    because it may contain arguments that not every user is allowed to see.
-    """
-
-    queue: str
-    task: str
-    job: int
-    at: datetime
-    ago: float
-    exception_class: str
 
 
 @dataclass(frozen=True, slots=True)

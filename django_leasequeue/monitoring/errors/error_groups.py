@@ -190,8 +190,7 @@ def _find_causes_before(
 ) -> set[str]:
     """Return the ids of causes that occurred before `since`.
 
-    Workers record causes only about once a minute, and those of earlier releases don't.
-    So the stored jobs are consulted too.
+    Workers record causes only about once a minute, so the stored jobs are consulted too.
     """
     known = find_known_causes(jobs.db, groups, since)
     known.update(pk for pk, group in groups.items() if group.first_at < since)

@@ -1,6 +1,7 @@
 """Count recent failures by queue and task, and read the latest error of each."""
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
@@ -8,7 +9,7 @@ from django_leasequeue import db
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.why.causes import get_last_error
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.trends import Failures, LastFailure
+from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.states import Status
 
 # Failures are counted per (queue, task) pair. These are the highest count per pair, and
@@ -22,6 +23,35 @@ _UNLIMITED_QUEUE_TASK_PAIRS = 2**31 - 1
 _QUEUE_TASK_PAIRS_PER_QUERY = 200
 # The maximum number of (queue, task) pairs whose latest failure is reported.
 MAX_LAST_FAILURES = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Failures(AsDictMixin):
+    """The number of permanently failed jobs of one task in one queue.
+
+    `count` is capped at 1,000, and `more` is whether there are more.
+    """
+
+    queue: str
+    task: str
+    count: int
+    more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LastFailure(AsDictMixin):
+    """The most recently failed job of a queue and task. `ago` is the seconds since it failed.
+
+    `exception_class` is "" if the error is unknown. The error message is omitted,
+    because it may contain arguments that not every user is allowed to see.
+    """
+
+    queue: str
+    task: str
+    job: int
+    at: datetime
+    ago: float
+    exception_class: str
 
 
 def failures(using: str, window: float) -> list[Failures]:

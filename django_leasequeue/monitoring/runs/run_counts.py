@@ -11,8 +11,6 @@ work, because jobs are deleted and run again. Instead:
    each run exactly once.
 
 The rows for each hour of the last day are later copied to an archive of two weeks.
-Earlier releases maintain those hourly rows too, so the archive includes the reports that
-they have merged, whereas it wouldn't if reports were added to it directly.
 """
 
 from collections import Counter, defaultdict

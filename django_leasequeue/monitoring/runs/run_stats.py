@@ -72,8 +72,8 @@ class Histogram:
 
     `bucket_counts` has one entry per bucket in BUCKET_BOUNDS, plus one for longer
     durations. These buckets are too wide for a good estimate of a quantile, so each
-    duration is also counted in a fine bucket. Earlier releases record no fine counts,
-    and drop them from each row that they rewrite, so the fine counts may be incomplete.
+    duration is also counted in a fine bucket. The rows that early releases stored have no
+    fine counts, so those of a sum may be incomplete.
     """
 
     bucket_counts: list[int] = field(
@@ -201,7 +201,6 @@ class RunStats:
             ],
         }
         if with_fine_counts:
-            # Earlier releases ignore another key, but would reject longer lists above.
             stored["fine"] = [
                 self.wait_times.encode_fine_counts(),
                 self.run_times.encode_fine_counts(),
