@@ -85,8 +85,7 @@ class KilledRun:
     job_id: int
     round: int
     outcome: Outcome
-    # Distinguishes this job from a later job that reuses its id. None if the supervisor
-    # is an older release.
+    # Distinguishes this job from a later job that reuses its id. None if it was released.
     identity: str | None = None
     # Whether the job was cancelled at its release instead. Only `before_outcome` follows.
     was_released: bool = False
@@ -123,8 +122,8 @@ class KilledRun:
             message["id"],
             message["round"],
             outcome,
-            identity=message.get("identity"),
-            was_released=message.get("released", False),
+            identity=message["identity"],
+            was_released=message["released"],
             killed_after=message.get("killed_after"),
         )
 
