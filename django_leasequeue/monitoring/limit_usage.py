@@ -2,15 +2,22 @@
 
 Waiting jobs are counted from their own rows. The entries of a waiting line outlast a
 cancel, and a job with several limits needn't be in the line of each.
+
+A search reads only the jobs that may match. An index finds those that wait for a slot. No
+index has all the keys of a job that waits in a line, so the database filters those jobs.
 """
 
+import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import groupby
 from typing import Any, NamedTuple
 
-from django.db.models import ExpressionWrapper, F, QuerySet, TextField
+from django.db.models import Count, ExpressionWrapper, F, Q, QuerySet, TextField, Value
+from django.db.models.functions import Lower
+from django.db.models.lookups import Contains
 
 from django_leasequeue import db
 from django_leasequeue.conf.limits import Limit, get_waiting_line_id, parse_limits
@@ -44,13 +51,11 @@ from django_leasequeue.tasks import registry
 MAX_ROWS_TO_READ = 100_000
 # The number of the newest jobs that are searched for the value of an idle limit.
 _MAX_RECENT_JOBS = 1000
+# A search that matches more concurrency keys than this filters the jobs instead.
+_MAX_KEY_LOOKUPS = 2000
 # `limits` is read as text, so that equal values are parsed only once.
-_JOB_COLUMNS = (
-    "task",
-    "concurrency_key",
-    "concurrency_limit",
-    ExpressionWrapper(F("limits"), TextField()),
-)
+_LIMITS_TEXT = ExpressionWrapper(F("limits"), TextField())
+_JOB_COLUMNS = ("task", "concurrency_key", "concurrency_limit", _LIMITS_TEXT)
 
 
 @dataclass(slots=True)
@@ -112,28 +117,72 @@ class LimitReport(NamedTuple):
     read_at: datetime
 
 
+class _Search:
+    """The keys that contain a text in any case, or with `exact` only the key that it names."""
+
+    def __init__(self, text: str, exact: bool) -> None:
+        self.text, self.exact = text if exact else text.strip(), exact
+        name = self.text.removeprefix(TASK_KEY_PREFIX)
+        self.key = self.text if name == self.text else get_task_key(name)
+
+    def matches(self, key: str) -> bool:
+        return key == self.key or (not self.exact and self.text.lower() in key.lower())
+
+    def filter_keys(self, column: str) -> Q:
+        """Return a filter that keeps at least the rows with a matching key in `column`."""
+        if self.exact:
+            return Q((column, self.key))
+        return Q((column, self.key)) | _contains(column, self._get_portable_part())
+
+    def filter_stored_limits(self) -> Q:
+        """Return a filter that keeps at least the jobs with a matching key in `limits`."""
+        if self.exact:
+            return Q(Contains(_LIMITS_TEXT, json.dumps(self.key)))
+        return _contains("limits", json.dumps(self._get_portable_part())[1:-1])
+
+    def _get_portable_part(self) -> str:
+        """Return the longest part of the text that any database can match in any case.
+
+        SQLite knows the case of only ASCII letters, and JSON escapes the others.
+        """
+        runs = groupby(
+            self.text, lambda char: char.isascii() or char == char.swapcase()
+        )
+        parts = ["".join(chars) for is_portable, chars in runs if is_portable]
+        return max(parts, key=len, default="")
+
+
+def _contains(column: str, text: str) -> Q:
+    # On MySQL, icontains follows the column's collation, which is binary.
+    return Q(Contains(Lower(column, output_field=TextField()), Lower(Value(text))))
+
+
 def read_limits(
-    using: str, count: int, search: str = "", *, min_waiting: float = 0
+    using: str,
+    count: int,
+    search: str = "",
+    *,
+    exact: bool = False,
+    min_waiting: float = 0,
 ) -> LimitReport:
-    """Return up to `count` limits whose key contains `search`.
+    """Return up to `count` limits whose key contains `search`, or with `exact` equals it.
 
     An exact match comes first, then the paused keys, then those with the most waiting
     jobs. A limit that is neither paused nor overridden needs `min_waiting` waiting jobs.
     """
-    search, reader = search.strip(), _Reader(using)
+    wanted = _Search(search, exact)
+    reader = _Reader(using, wanted)
     reader.read()
-    paused, overridden, term = reader.paused, reader.overridden, search.casefold()
-    name = search.removeprefix(TASK_KEY_PREFIX)
-    exact = search if name == search else get_task_key(name)
+    paused, overridden = reader.paused, reader.overridden
     matches = [
         usage
         for pair, usage in reader.found.items()
-        if term in usage.key.casefold() or usage.key == exact
+        if wanted.matches(usage.key)
         if usage.waiting >= min_waiting or usage.key in paused or pair in overridden
     ]
     matches.sort(
         key=lambda usage: (
-            usage.key != exact,
+            usage.key != wanted.key,
             usage.key not in paused,
             -usage.waiting,
             (usage.key, usage.per) not in overridden,
@@ -153,9 +202,13 @@ def read_limits(
 
 
 class _Reader:
-    """Reads enough of all limits to sort them, and then the details of a few."""
+    """Reads enough of the matching limits to sort them, and then the details of a few.
 
-    def __init__(self, using: str) -> None:
+    The counts of the other limits in `found` are incomplete.
+    """
+
+    def __init__(self, using: str, search: _Search) -> None:
+        self.search = search
         self.jobs = Job.objects.using(using).order_by()
         self.now = db.database_now(using)
         self.is_complete = True
@@ -188,6 +241,8 @@ class _Reader:
             self._count_waiting_jobs()
             self._count_running_jobs()
         rates = slots.waiting_lines_queryset(self.jobs).filter(per__isnull=False)
+        if self.search.text:
+            rates = rates.filter(self.search.filter_keys("key"))
         margin = USED_AT_PRECISION_MICROS / MICROS_PER_SECOND
         for key, per, at in self._fetch(rates.values_list("key", "per", "used_at")):
             if (self.now - at).total_seconds() < per + margin:
@@ -230,16 +285,46 @@ class _Reader:
             blocked=Blocked.AWAITS_TURN_IN_LINE,
             limits__isnull=False,
         )
-        for jobs in (
-            for_slot.order_by("concurrency_key", "queue", *CLAIM_ORDER),
-            in_line.order_by("suspect", "queue", "priority", *LANE_ORDER),
-        ):
+        for_slot = for_slot.order_by("concurrency_key", "queue", *CLAIM_ORDER)
+        in_line = in_line.order_by("suspect", "queue", "priority", *LANE_ORDER)
+        if self.search.text:
+            for_slot, in_line = self._narrow_to_search(for_slot, in_line)
+        for jobs in (for_slot, in_line):
             rows = self._fetch(jobs.values_list(*_JOB_COLUMNS))
             for limits, count in self._group_by_limits(rows):
                 # A paused job doesn't compete for its other limits.
                 paused = [limit for limit in limits if limit.key in self.paused]
                 for limit in paused or limits:
                     self._record(limit).costs[limit.cost] += count
+
+    def _narrow_to_search(
+        self, for_slot: QuerySet[Job], in_line: QuerySet[Job]
+    ) -> tuple[QuerySet[Job], QuerySet[Job]]:
+        """Return those of the waiting jobs that may have a matching limit."""
+        search = self.search
+        tasks = [
+            task
+            for task, keys in self.keys_by_task.items()
+            if any(map(search.matches, keys))
+        ]
+        has_task = Q(task__in=tasks)
+        in_line = self._filter(in_line, has_task | search.filter_stored_limits())
+        # A key's Slots row is kept while jobs wait for it.
+        known = slots.slots_queryset(self.jobs).filter(search.filter_keys("key"))
+        keys = known.order_by().values_list("key", flat=True)[: _MAX_KEY_LOOKUPS + 1]
+        if tasks or len(keys) > _MAX_KEY_LOOKUPS:
+            has_key = search.filter_keys("concurrency_key")
+            return self._filter(for_slot, has_task | has_key), in_line
+        return for_slot.filter(concurrency_key__in=[search.key, *keys]), in_line
+
+    def _filter(self, jobs: QuerySet[Job], condition: Q) -> QuerySet[Job]:
+        """Filter the first MAX_ROWS_TO_READ jobs by a condition that has no index."""
+        counts = jobs[: MAX_ROWS_TO_READ + 1].aggregate(
+            read=Count("pk"), matching=Count("pk", filter=condition)
+        )
+        self.is_complete &= counts["read"] <= MAX_ROWS_TO_READ
+        # The slice ends the scan at the last match, however many jobs wait behind it.
+        return jobs.filter(condition)[: counts["matching"]]
 
     def _count_running_jobs(self) -> None:
         jobs = scan_running_jobs(self.jobs, processing_until__gt=db.DatabaseNow())

@@ -198,3 +198,61 @@ def test_reads_are_bounded_and_use_indexes(monkeypatch):
     ] * 2
     for statement in statements:
         assert statement.rows_read < 200, statement.plan
+
+
+@pytest.fixture
+def parsed(monkeypatch):
+    """Collect the number of waiting and running jobs that each query hands to Python."""
+    counts, group = [], limit_usage._Reader._group_by_limits
+
+    def count_rows(reader, rows):
+        counts.append(len(rows))
+        return group(reader, rows)
+
+    monkeypatch.setattr(limit_usage._Reader, "_group_by_limits", count_rows)
+    return counts
+
+
+@pytest.mark.server
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("exact", [False, True])
+def test_search_leaves_the_backlog_of_other_keys_in_the_database(
+    monkeypatch, parsed, exact
+):
+    monkeypatch.setattr(limit_usage, "MAX_ROWS_TO_READ", 20)
+    dispatch(2, concurrency="flood")
+    dispatch(3, concurrency="wanted")
+    dispatch(4, rate=Rate("wanted", 1, per=60))
+    dispatch(3, rate=TOKENS)
+    claim()
+    for blocked, order in ((1, "pk"), (5, "-pk")):
+        job = Job.objects.filter(blocked=blocked).order_by(order)[0]
+        insert_copies(job, 3000, using="default")
+    analyze("default")
+    with capture_query_plans("default") as statements:
+        assert summarize(9, "wanted", exact=exact) == [
+            ("wanted", "rate", 1, 1, 3),
+            ("wanted", "concurrency", 1, 1, 2),
+        ]
+    assert parsed == [2, 3, Job.objects.filter(status="running").count()]
+    for statement in statements:
+        assert statement.rows_read < 300, statement.plan
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("lookups", [0, 9], ids=["many keys", "few keys"])
+def test_search_has_the_figures_of_the_whole_list(monkeypatch, lookups):
+    monkeypatch.setattr(limit_usage, "_MAX_KEY_LOOKUPS", lookups)
+    for key in ("Shop:1", "Shop:12", "Ärger", "東京", 'a"b\\c', "5%_"):
+        dispatch(2, concurrency=key)
+        dispatch(2, concurrency=Concurrency(f"{key}!", 9), rate=TOKENS)
+    claim()
+    searches = ["sHOP:1", "äRG", "Ä", "東", '"b\\', "%_", "!", "tok", "task:", "limit"]
+    for paused in ("Shop:12!", add):
+        LimitKey.objects.pause(paused)
+        whole = summarize()
+        for text in searches:
+            expected = [row for row in whole if text.lower() in row[0].lower()]
+            assert summarize(99, text) == expected
+        for row in whole:
+            assert summarize(99, row[0], exact=True) == [row]
