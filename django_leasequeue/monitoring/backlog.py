@@ -80,9 +80,13 @@ def read_backlog(
     """Return the entries by "task" and by "share", largest first, and whether all are exact."""
     weights, sample_accuracy = sample_pending_ids(jobs.db, queues)
     is_exact = sample_accuracy == "exact"
-    states = [
-        When(get_filter_for_pending_state(state, jobs.db), then=Value(state))
+    # The first match wins, so only the filter for paused jobs needs to read the paused keys.
+    paused = PendingState.PAUSED.value
+    states = [When(get_filter_for_pending_state(paused, jobs.db), then=Value(paused))]
+    states += [
+        When(get_filter_for_pending_state(state, using=None), then=Value(state))
         for state in PendingState.values
+        if state != paused
     ]
     pending = db.filter_by_ids(jobs.order_by(), weights, status=Status.PENDING)
     rows = db.force_primary_key(pending).annotate(state=Case(*states))

@@ -16,13 +16,13 @@ from django_leasequeue.admin.job_list import job_range
 from django_leasequeue.admin.jobs.job_admin import JobAdmin
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.management.actions import job_actions
-from django_leasequeue.models import GroupWait, Job, Queue
+from django_leasequeue.models import GroupWait, Job, LimitKey, Queue
 from django_leasequeue.monitoring import backlog
 from django_leasequeue.states import Blocked
 from tests.admin.action_requests import confirm_action, request_action
 from tests.admin.pages import JOBS, page
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim
+from tests.support.job_rows import capture_statements, claim
 from tests.support.many_jobs import insert_copies
 from tests.support.query_plans import capture_query_plans
 
@@ -237,3 +237,13 @@ def test_jobs_that_ran_meanwhile_are_not_called_missing(monkeypatch, capsys):
     with pytest.raises(CommandError, match="not changed"):
         call_command("jobs", *get_commands()[0])
     assert "a worker ran them" in capsys.readouterr().out
+
+
+def test_paused_keys_are_read_once():
+    LimitKey.objects.pause("k")
+    add(2, "a", **HELD)
+    with capture_statements() as statements:
+        entries, _ = backlog.read_backlog(Job.objects.all())
+    assert [entry.state for entry in entries["task"]] == ["paused"]
+    reads = [sql for sql in statements if "leasequeue_job" not in sql]
+    assert sum("leasequeue_limitkey" in sql for sql in reads) == 1
