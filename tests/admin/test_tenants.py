@@ -11,7 +11,7 @@ from django.contrib.admin import sites
 from django.contrib.auth.models import Permission
 from django.urls import path, reverse
 
-from django_leasequeue.admin.index_links import LINK_MODELS
+from django_leasequeue.admin import LINK_MODELS
 from django_leasequeue.admin.job_list import job_filters
 from django_leasequeue.admin.jobs.job_page import CAUSES_ABOUT_OTHER_JOBS
 from django_leasequeue.jobs.why.causes import CauseKind

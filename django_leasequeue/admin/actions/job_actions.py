@@ -12,6 +12,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
+from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import LogEntry
@@ -37,12 +38,7 @@ from django_leasequeue.admin.actions.action_descriptions import (
     JobAction,
     JobIdsByOutcome,
 )
-from django_leasequeue.admin.actions.cancel_form import JobCancelForm
 from django_leasequeue.admin.actions.change_form import JobChangeForm
-from django_leasequeue.admin.actions.retry_selection import (
-    find_outdated_ids,
-    find_unnamed_cancelled_ids,
-)
 from django_leasequeue.admin.base import (
     AnnotatedJob,
     ReadOnlyAdmin,
@@ -65,7 +61,7 @@ from django_leasequeue.jobs.actions.shown_states import (
     find_stale_ids,
     get_fingerprint,
 )
-from django_leasequeue.jobs.actions.wording import only_reschedules
+from django_leasequeue.jobs.actions.wording import TERMINATION_WARNING, only_reschedules
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.rows.batching import sorted_id_batches
 from django_leasequeue.jobs.steps.reports import describe_loops
@@ -95,6 +91,22 @@ _OUTDATED_EFFECT = gettext_lazy(
     "not changed: it expired or was replaced by a newer job, so it can only be retried on "
     "its own page"
 )
+
+
+class JobCancelForm(forms.Form):
+    """Offers to terminate running jobs when they are cancelled."""
+
+    terminate = forms.BooleanField(
+        label=gettext_lazy("Terminate running jobs that don't stop"),
+        help_text=gettext_lazy(TERMINATION_WARNING),
+        required=False,
+    )
+
+    @property
+    def changes(self) -> dict[str, Any]:
+        """The keyword arguments for cancel()."""
+        return {"terminate": True} if self.cleaned_data["terminate"] else {}
+
 
 ActionForm = JobCancelForm | JobChangeForm
 
@@ -228,9 +240,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
         jobs_by_id, rest = self._fetch_selected_jobs(request, queryset)
         # The next part of a large selection keeps the values that the user has entered.
         data = request.POST if "rest" in request.POST else None
-        unnamed = find_unnamed_cancelled_ids(request, job_action, jobs_by_id)
+        # The confirmation page must not count the jobs that a retry leaves out.
+        unnamed = _find_unnamed_cancelled_ids(request, job_action, jobs_by_id)
         ids = [pk for pk in jobs_by_id if pk not in unnamed]
-        outdated = find_outdated_ids(job_action, {i: jobs_by_id[i].status for i in ids})
+        outdated = _find_outdated_ids(
+            job_action, {i: jobs_by_id[i].status for i in ids}
+        )
         skipped = dict.fromkeys(unnamed, _UNNAMED_EFFECT)
         skipped |= dict.fromkeys(outdated, _OUTDATED_EFFECT)
         return self._render_confirmation(
@@ -686,6 +701,30 @@ class JobActionsAdmin(ReadOnlyAdmin):
                     else messages.WARNING
                 )
                 self.message_user(request, text, level)
+
+
+def _find_outdated_ids(job_action: JobAction, statuses: Mapping[int, str]) -> set[int]:
+    """Return the jobs that the action skips because they expired or were replaced."""
+    # find_outdated_jobs() assumes that a successor among the ids is retried too.
+    skipped = Status.SUCCEEDED if job_action.skips_succeeded_jobs else None
+    ids = [pk for pk, status in statuses.items() if status != skipped]
+    return find_outdated_jobs(get_job_table(), ids if job_action.retries_jobs else ())
+
+
+def _find_unnamed_cancelled_ids(
+    request: HttpRequest, job_action: JobAction, jobs_by_id: Mapping[int, Any]
+) -> set[int]:
+    """Return the cancelled jobs that a retry skips because only "Select all" included them.
+
+    retry() can't tell, because the admin passes it the confirmed ids.
+    """
+    if (
+        not job_action.retries_jobs
+        or request.POST.get("select_across") != "1"
+        or request.GET.get("status__exact") == Status.CANCELLED
+    ):
+        return set()
+    return {pk for pk, job in jobs_by_id.items() if job.status == Status.CANCELLED}
 
 
 def _would_be_cancelled_again(job: AnnotatedJob) -> bool:

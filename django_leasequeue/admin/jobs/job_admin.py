@@ -293,7 +293,7 @@ class JobAdmin(
         stack = never_atomic(wrap(self.stack_page))
         # In a transaction, a conflict with a worker couldn't be retried.
         limit_action = never_atomic(wrap(self.limit_action_page))
-        # The admin's index links to a page by its second name. See index_links.py.
+        # The admin's index links to a page by its second name. See LINK_MODELS.
         pages: list[tuple[str, Callable[..., Any], *tuple[str, ...]]] = [
             ("dashboard/", wrap(self.dashboard), "dashboard", "dashboard_changelist"),
             ("errors/", wrap(self.errors_page), "job_errors", "errorlist_changelist"),
