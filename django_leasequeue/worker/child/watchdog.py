@@ -201,9 +201,7 @@ class StallLogger:
     called on each transition.
     """
 
-    def __init__(
-        self, worker: str, on_change: Callable[[bool], None] = lambda _: None
-    ) -> None:
+    def __init__(self, worker: str, on_change: Callable[[bool], None]) -> None:
         self._worker_name, self._on_stall_state_change = worker, on_change
         self._is_stalled = False
 

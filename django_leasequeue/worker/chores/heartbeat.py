@@ -200,9 +200,7 @@ class Heartbeat(Chore):
                 "python": platform.python_version(),
                 "django": django.get_version(),
                 "django_leasequeue": _get_package_version(),
-                # Since 1, a worker records its schedules in the Declaration table. Since
-                # 2, it replies to a StackRequest. Since 3, its threads share connections.
-                # Since 4, it obeys a global pause. Since 5, it obeys LimitKey.
+                # Processes of 0.6.0 take a worker without this number for an outdated one.
                 "protocol": 5,
                 "limits": process.limits,
             },

@@ -93,7 +93,8 @@ _SLOW_PRUNE_SECONDS = 3.0
 # pruning worker dies, another one takes over when the lease expires.
 _PRUNE_LEASE_SECONDS = 60.0
 _LEASE_RENEWAL_INTERVAL_SECONDS = 10.0
-# Seconds until the retention rules are stored again. An older worker may have replaced them.
+# Seconds until the retention rules are stored again. A worker with older tasks may
+# have replaced them.
 _RECORD_INTERVAL_SECONDS = 600.0
 
 

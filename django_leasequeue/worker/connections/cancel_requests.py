@@ -48,11 +48,11 @@ _ANY_SERVER = "*"
 
 
 class Session(NamedTuple):
-    """A database session. Its id is unique only on its server, which is None if unknown."""
+    """A database session. Its id is unique only on its server."""
 
     alias: str
     id: int
-    server: str | None = None
+    server: str
 
 
 def identify_session(
@@ -149,7 +149,7 @@ def cancel_session_statement(
     PostgreSQL reuses the ids of ended sessions, so one that began within the last `min_age`
     seconds is not cancelled. Only the settings of `connection` are used.
     """
-    if session is None or session.server is None:
+    if session is None:
         raise Error("The server has not confirmed the session's id.")
     with open_derived_cursor(connection, _CANCEL_TIMEOUT_SECONDS) as cursor:
         if session.server != _ANY_SERVER:

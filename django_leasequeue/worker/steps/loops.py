@@ -195,7 +195,7 @@ class ResumableLoop:
             "pages", (0, False, 0)
         )
         self._page, self._follows = pages.current, details.get("follows", [])
-        # A worker of an earlier release advances the position without updating the details.
+        # Releases before 0.6.0 have stored positions without updating the details.
         if details.get("done") == self._position.done:
             self._chunk_keys = details["chunk"]
         self._saved_state = self._get_state() if "format" in details else None

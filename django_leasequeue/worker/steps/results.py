@@ -2,7 +2,7 @@
 
 A step that has returned always gets a record, so that it is never called again. If its
 value isn't JSON, the record describes the value in `details`. Its `result` is then a text
-that is deliberately invalid JSON, which workers of earlier releases refuse.
+that is deliberately invalid JSON, so that nothing takes it for the value.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def test_each_slot_holds_its_latest_job(board):
 
 
 def test_child_holds_at_most_one_job_per_slot(board):
-    """A supervisor from an older release allocates fewer slots than the child would."""
+    """A supervisor of another release may allocate fewer slots than the child would."""
     _, child_view = board
     assert PipeToSupervisor(None, child_view, drain=False).max_held_jobs == 2
 

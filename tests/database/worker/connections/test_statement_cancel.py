@@ -394,9 +394,7 @@ def test_session_with_the_same_id_on_another_server_is_not_cancelled(slow_statem
         with pytest.raises(Error, match="another server"):
             cancel_session_statement(connections["default"], elsewhere, min_age=0)
         with pytest.raises(Error, match="not confirmed"):
-            cancel_session_statement(
-                connections["default"], session._replace(server=None)
-            )
+            cancel_session_statement(connections["default"], None)
         slow_statement.__exit__()
         assert thread.result() is None
 

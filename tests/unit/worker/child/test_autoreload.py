@@ -63,16 +63,15 @@ def test_child_process_module_imports_without_django_setup():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_child_waiting_for_a_change_obeys_a_stop_message(monkeypatch):
-    """A supervisor from release 0.1.0 sends this message, also to children of this release."""
+def test_child_waiting_for_a_change_exits_without_its_supervisor(monkeypatch):
     environment = worker_environment({"TASK_MODULES": ["no_such_module"]})
     monkeypatch.setattr(os, "environ", environment)
     ended = SimpleQueue()
     child = ChildProcess(1, options(reload=True), ended.put)
     try:
-        child.send({"do": "stop", "why": "the code has changed"})
+        child._pipe_to_child.close()
         assert ended.get(timeout=DEADLINE) is child
-        assert child.read_messages() == [{"do": "leaving"}]
+        assert child.crash_reason == "exited with code 0"
     finally:
         child.kill_without_logging()
         child.close()

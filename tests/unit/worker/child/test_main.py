@@ -34,7 +34,8 @@ def test_child_uses_the_import_path_of_its_parent(process, python_path):
     sys.path.insert(0, "")
     reading, writing = os.pipe()
     os.set_inheritable(reading, True)
-    environment = ChildBootstrap.create("{}", writing, 0, reading).build_environment()
+    bootstrap = ChildBootstrap.create("{}", writing, 0, reading, reading)
+    environment = bootstrap.build_environment()
     parents = [os.path.abspath(entry) for entry in sys.path]
     assert environment["PYTHONPATH"] == os.pathsep.join(parents)
 
@@ -63,7 +64,7 @@ def test_child_inherits_interpreter_flags_and_uses_safe_path(monkeypatch):
 
 def test_child_accepts_bootstrap_data_from_other_releases(process):
     """A supervisor keeps running during an upgrade, and starts children of the new release."""
-    data = {"options": "{}", "reports": 5, "control": 6, "board": 7}
+    data = {"options": "{}", "reports": 5, "control": 6, "board": 7, "watchdog": 8}
     data |= {"path": [], "python_path": None}
     os.environ[BOOTSTRAP_ENV_VAR] = json.dumps(data)
     assert ChildBootstrap.from_environment().program is None
@@ -157,7 +158,7 @@ def set_up(process, tmp_path):
             assert BOOTSTRAP_ENV_VAR not in os.environ
             done.append("work")
 
-        bootstrap = ChildBootstrap.create("{}", 0, 0, 0)
+        bootstrap = ChildBootstrap.create("{}", 0, 0, 0, 0)
         bootstrap.program, bootstrap.arguments = str(program), ["runjobs"]
         with pytest.raises(SystemExit) as exited:
             bootstrap.set_up_django(work)

@@ -634,12 +634,11 @@ def test_child_reports_the_kill_time_and_retry_delay(given, fields, wait):
     assert pipe.read_timed_runs()[0].kill_process_at == 100.0 + TIMEOUT_GRACE_SECONDS
 
 
-def test_an_update_postpones_the_kill_for_old_supervisors_too():
+def test_an_update_postpones_the_kill():
     pipe, job = FakeReportPipe(), make_claimed_job()
     update = pipe.reports.report_timed_task_started(job, options(timeout=2), 100.0)
     update(7.0, [Session("default", 12, "db1")])
     assert [tuple(pair) for pair in pipe.lines[-1]["sessions"]] == [("default", 12)]
-    # Earlier releases kill at the reported deadline plus TIMEOUT_GRACE_SECONDS.
     assert pipe.lines[-1]["deadline"] == 107.0
     [run] = pipe.read_timed_runs()
     assert (run.deadline, run.kill_process_at) == (100.0, 107.0 + TIMEOUT_GRACE_SECONDS)
