@@ -23,17 +23,10 @@ from django_leasequeue.utils.private_api.framework import (
     disconnect_memcached,
     get_used_connections,
 )
+from django_leasequeue.utils.tasks_framework import task_backends
 from django_leasequeue.worker.tracking.unfinished_work import (
     get_jobs_with_unfinished_work,
 )
-
-try:
-    from django.tasks import task_backends
-except ImportError:  # django.tasks was added in Django 6.0.
-    try:
-        from django_tasks import task_backends  # type: ignore[no-redef]
-    except ImportError:
-        task_backends = None  # type: ignore[assignment]
 
 # A handler, an alias, and its settings, which a test may override while a worker runs.
 _ClientKey = tuple[Any, str, str]
