@@ -1,7 +1,6 @@
 """Find the errors of steps behind the exception that has ended an attempt."""
 
 import contextlib
-from collections.abc import Iterator
 
 from django_leasequeue.exceptions import (
     JobCancelled,
@@ -12,6 +11,7 @@ from django_leasequeue.exceptions import (
     Snooze,
     StepRefused,
 )
+from django_leasequeue.worker.interruption.control_flow import flatten_exception_group
 
 #: The exceptions that stop a run, and that neither a step nor the task has decided on.
 INTERRUPTIONS = (
@@ -53,13 +53,10 @@ def find_causes(error: BaseException | None, with_context: bool = False) -> set[
     return names
 
 
-def find_requests(error: BaseException) -> Iterator[Retry | Snooze]:
-    """Yield the exception, or the members of a group, if they ask for another run."""
-    if isinstance(error, Retry | Snooze):
-        yield error
-    elif isinstance(error, BaseExceptionGroup):
-        for member in error.exceptions:
-            yield from find_requests(member)
+def find_requests(error: BaseException) -> list[Retry | Snooze]:
+    """Return the exception, or the members of a group, if they ask for another run."""
+    members = flatten_exception_group(error)
+    return [member for member in members if isinstance(member, Retry | Snooze)]
 
 
 def add_note(error: BaseException, text: str) -> None:

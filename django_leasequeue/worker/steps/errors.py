@@ -355,7 +355,7 @@ class CaughtErrors:
         self, error: BaseException, errors: list[CaughtError]
     ) -> list[CaughtError]:
         """Reopen errors after the task or a step's function has raised. Return the final ones."""
-        requests = list(blame.find_requests(error))
+        requests = blame.find_requests(error)
         named = {name for request in requests for name in blame.find_causes(request)}
         # Inside `except`, `from None` may only be meant to shorten the traceback.
         handled = blame.find_causes(error, with_context=True)
