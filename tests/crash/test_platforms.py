@@ -183,7 +183,7 @@ def test_windows_has_no_program_marks():
     """Wine shows /proc, so the worker finds processes there and reads their marks."""
     script = (
         f"import {WINDOWS['DJANGO_SETTINGS_MODULE']}\n"
-        "from django_leasequeue.worker.interruption import program_marks as marks\n"
+        "from django_leasequeue.worker.patches import program_marks as marks\n"
         "import os; print(marks.read_mark(os.getpid()), marks.set_mark(os.getpid(), 1))"
     )
     output = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT)

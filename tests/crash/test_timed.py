@@ -18,7 +18,7 @@ from tests.support.workers import expire_leases, status_counts
 CALL_VIEW = "from tests.support.timed_workers import call_view; print(call_view())"
 # Stops a process after it has created a schedule's jobs, but before it commits them.
 STOP_WHILE_FIRING = """
-from django_leasequeue.schedules import firing
+from django_leasequeue.jobs.schedules import firing
 from tests.tasks import announce_then_wait
 
 def wait_then_advance(*args, wait=announce_then_wait, advance=firing._advance_schedule):

@@ -1,6 +1,7 @@
 """End the programs of interrupted runs, and reap the orphans that programs leave.
 
-Processes are recognized by their marks (program_marks.py). Without /proc none is found.
+Processes are recognized by their marks (patches/program_marks.py). Without /proc none
+is found.
 """
 
 import os

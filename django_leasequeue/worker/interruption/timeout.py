@@ -1,8 +1,8 @@
 """Enforce the time limit of a run.
 
 At the deadline the task is interrupted (interrupts.py) and its statements are cancelled
-(statement_cancel.py). If it is still running after the grace period, both are repeated.
-execution/timeout_policy.py decides what a timeout means for the process.
+(connections/statement_cancel.py). If it is still running after the grace period, both
+are repeated. execution/timeout_policy.py decides what a timeout means for the process.
 """
 
 import asyncio

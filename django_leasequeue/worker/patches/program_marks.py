@@ -1,11 +1,11 @@
-"""Mark the processes that a run starts, so that programs.py can find them. Linux only.
+"""Mark a run's processes, so that interruption/programs.py can find them. Linux only.
 
 Parent ids can't identify them: jobs share a process, and an orphan gets a new parent. A
 process group for each run would hide them from signals to the worker's group. Programs
 such as Chromium overwrite their environment. So the mark is a number in their limit on
 file locks, which Linux passes on to descendants but doesn't enforce.
 
-worker/patches/programs.py sets the marks of runs. Programs that it can't reach, such as
+patches/programs.py sets the marks of runs. Programs that it can't reach, such as
 those of uvloop, inherit the mark that the supervisor has given their child process.
 """
 
