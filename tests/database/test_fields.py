@@ -30,7 +30,7 @@ from django_leasequeue.outcomes import RetryLater
 from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, new_connection
-from tests.support.job_rows import claim
+from tests.support.job_rows import claim, renew
 from tests.tasks import add
 
 pytestmark = [pytest.mark.core, pytest.mark.server]
@@ -424,7 +424,7 @@ def test_job_lifecycle_times(zone, settings):
     # a little later.
     assert 60 <= lease.total_seconds() < 72
     assert claimed.claimed_at == job.started_at == job.last_attempted_at
-    assert Job.objects.renew(claimed.token).renewed == {due.pk}
+    assert renew(claimed.token).renewed == {due.pk}
     assert not Job.objects.expired()
     [settled] = Job.objects.settle([(claimed, RetryLater(dt.timedelta(hours=2), {}))])
     assert settled.write_status.value == "written"

@@ -19,7 +19,7 @@ from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
-from tests.support.job_rows import WORKER, claim, temporary_task
+from tests.support.job_rows import WORKER, claim, renew, temporary_task
 from tests.support.scheduling import (
     HALF_INTERVAL,
     INTERVAL,
@@ -224,7 +224,7 @@ def test_renewed_lease():
         started_at=DatabaseNow(-timedelta(hours=1)),
         created_at=DatabaseNow(-timedelta(hours=1)),
     )
-    Job.objects.renew(claimed_job.token)
+    renew(claimed_job.token)
     event = job.timeline()[-1]
     assert event.words.endswith("renewed again.")
     assert event.at == Job.objects.get().processing_until

@@ -10,6 +10,7 @@ from django.test import override_settings
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
+from django_leasequeue.jobs.steps import records
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -21,7 +22,7 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.states import STATUS_TRANSITIONS, Status
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, ids, table
+from tests.support.job_rows import claim, ids, renew, table
 
 TOKEN = uuid.UUID(int=7)
 MINUTE = dt.timedelta(minutes=1)
@@ -94,7 +95,9 @@ def record_steps(jobs):
     for job in jobs:
         # TOKEN holds only some of these jobs. The others raise JobRunAborted.
         with contextlib.suppress(JobRunAborted):
-            Job.objects.record_step(as_claimed_job(job), "a", "1", 0.1, first=True)
+            records.record_step(
+                Job.objects.all(), as_claimed_job(job), "a", "1", 0.1, first=True
+            )
 
 
 # Maps each operation's name to the different ways of calling it on a list of jobs.
@@ -119,7 +122,7 @@ OPERATIONS = {
         ]
     ],
     "step": [record_steps],
-    "renew": [lambda jobs: Job.objects.renew(TOKEN)],
+    "renew": [lambda jobs: renew(TOKEN)],
     "settle": [
         settle_with(Succeeded("3")),
         settle_with(Failed(ERROR)),

@@ -43,6 +43,11 @@ def claim(limit=100, queues="*", exclude="", *, token=None, using="default", **o
     return result.jobs
 
 
+def renew(token, using="default"):
+    """Renew the leases of the jobs claimed with one token, and return the RenewalResult."""
+    return Job.objects.using(using).renew_all([token])[token]
+
+
 def settle_with_retry(job, outcome=None):
     """Record the job's outcome, retrying like a worker while another claim has the row locked."""
     while True:

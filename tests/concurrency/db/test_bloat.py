@@ -9,7 +9,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, new_connection
-from tests.support.job_rows import claim
+from tests.support.job_rows import claim, renew
 from tests.support.many_jobs import insert_copies
 
 BATCH, BATCHES, RENEWALS = 250, 8, 2
@@ -37,7 +37,7 @@ def run_batch():
     jobs = claim(BATCH)
     assert len(jobs) == BATCH
     for _ in range(RENEWALS):
-        assert len(Job.objects.renew(jobs[0].token).renewed) == BATCH
+        assert len(renew(jobs[0].token).renewed) == BATCH
     Job.objects.settle([(job, Succeeded("null")) for job in jobs])
 
 

@@ -17,7 +17,7 @@ from django_leasequeue.outcomes import RetryLater, Succeeded
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import run_together, worker_environment
-from tests.support.job_rows import claim, override_connection_options
+from tests.support.job_rows import claim, override_connection_options, renew
 from tests.support.processes import ROOT
 from tests.tasks import add
 
@@ -139,7 +139,7 @@ def test_own_transactions_take_write_lock_first(monkeypatch):
                 JobFactory(expired=True)
                 held = claim(10)
                 for job in held:
-                    Job.objects.renew(job.token)
+                    renew(job.token)
                 outcomes = [Succeeded(), RetryLater(0, {"message": ""})]
                 Job.objects.settle(list(zip(held[:2], outcomes, strict=False)))
                 for job in held[2:]:

@@ -13,7 +13,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
-from tests.support.job_rows import WORKER, claim, deadlock_error, ids, row
+from tests.support.job_rows import WORKER, claim, deadlock_error, ids, renew, row
 from tests.tasks import add
 
 NAMES = ["mail", "Mail", "mail.", "máil", "'; --", "%s", "\N{GRINNING FACE}" * 100]
@@ -209,7 +209,7 @@ def test_running_jobs_of_paused_queue_continue():
     running, lost = JobFactory(queue="mail"), JobFactory(queue="mail", expired=True)
     [held] = claim(1, expired=False)
     Queue.objects.pause("mail")
-    assert Job.objects.renew(held.token).renewed == {running.pk}
+    assert renew(held.token).renewed == {running.pk}
     assert claim() == []
     assert row(lost)["status"] == Status.PENDING
     assert row(lost)["recoveries"] == 1

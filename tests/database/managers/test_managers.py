@@ -46,7 +46,7 @@ def test_group_of_none_selects_no_jobs():
         lambda jobs: jobs.dispatch(add, [1, 2]),
         lambda jobs: jobs.dispatch_many([add.spec(1, 2)]),
         lambda jobs: jobs.claim(QueueSelection(), 1, uuid.uuid4(), "host:1"),
-        lambda jobs: jobs.renew(uuid.uuid4()),
+        lambda jobs: jobs.renew_all([uuid.uuid4()]),
         lambda jobs: jobs.settle([]),
         lambda jobs: jobs.release(uuid.uuid4()),
     ],

@@ -52,7 +52,8 @@ def main(routed):
     with transaction.atomic(using="other"):
         # For a running job, the count of suppressed duplicates is written after the commit.
         assert not jobs.dispatch(add, [1, 2], dedup="k").added
-    assert jobs.renew(claimed[0].token).renewed == {job.id for job in claimed}
+    [renewal] = jobs.renew_all([claimed[0].token]).values()
+    assert renewal.renewed == {job.id for job in claimed}
     assert jobs.release(claimed[0].token, death="test") == {job.id for job in claimed}
     assert len(jobs.filter(args=[5, 6]).cancel().cancelled) == 1
     settle(alone=True)

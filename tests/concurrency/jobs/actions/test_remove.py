@@ -8,7 +8,15 @@ from django_leasequeue.jobs.actions import remove as remove_module
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
-from tests.support.job_rows import claim, ids, locked, pause_during_claim, row, table
+from tests.support.job_rows import (
+    claim,
+    ids,
+    locked,
+    pause_during_claim,
+    renew,
+    row,
+    table,
+)
 
 requires_row_locks = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="SQLite has no row locks"
@@ -43,7 +51,7 @@ def test_job_claimed_after_selection_is_kept():
         pause.resume()
         assert thread.result() == {"running": {job.pk}}
     assert row(job) == before
-    assert Job.objects.renew(held.token).renewed == {job.pk}
+    assert renew(held.token).renewed == {job.pk}
 
 
 @requires_row_locks

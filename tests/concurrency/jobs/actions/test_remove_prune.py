@@ -17,7 +17,7 @@ from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, in_thread, paused, run_together
-from tests.support.job_rows import claim, locked, row, settle_with_retry, table
+from tests.support.job_rows import claim, locked, renew, row, settle_with_retry, table
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -214,7 +214,7 @@ def test_prune_does_not_block_workers():
                 lambda: Job.objects.settle([(first, Succeeded("3"))])
             )
             assert settled.write_status.value == "written"
-            assert session.do(lambda: Job.objects.renew(first.token)) == (set(),) * 3
+            assert session.do(lambda: renew(first.token)) == (set(),) * 3
             assert session.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
         pause.resume()
         assert pruner.result() == {"succeeded": 20}

@@ -24,7 +24,7 @@ from tests.support.helpers import (
     paused,
     together,
 )
-from tests.support.job_rows import claim, pause_during_claim, row
+from tests.support.job_rows import claim, pause_during_claim, renew, row
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -178,7 +178,7 @@ def test_slow_caller_does_not_block_running_holder(rules, many):
         else:
             done = slow.do(dispatch, Dedup("k", **rules), 3, 4)
         assert (done.job.pk, done.outcome) == (first.pk, expected_outcome)
-        renewal = in_background(lambda: Job.objects.renew(job.token))
+        renewal = in_background(lambda: renew(job.token))
         assert renewal.renewed == {job.id}
         assert row(first)["processing_until"] > ends
         assert in_background(lambda: finish(job)) is SettleStatus.WRITTEN
@@ -227,7 +227,7 @@ def test_no_lock_remains_on_holder_claimed_meanwhile(many):
         done = future.result(DEADLINE)
         done = done[0] if many else done
         assert (done.job.pk, done.outcome) == (first.pk, "skipped")
-        assert Job.objects.renew(job.token).renewed == {job.id}
+        assert renew(job.token).renewed == {job.id}
         assert finish(job) is SettleStatus.WRITTEN
         slow.commit()
 
@@ -253,7 +253,7 @@ def test_no_lock_remains_on_holder_being_claimed(many, monkeypatch):
         done = future.result(DEADLINE)
         done = done[0] if many else done
         assert (done.job.pk, done.outcome) == (first.pk, "skipped")
-        assert Job.objects.renew(job.token).renewed == {job.id}
+        assert renew(job.token).renewed == {job.id}
         assert finish(job) is SettleStatus.WRITTEN
         slow.commit()
 
@@ -301,7 +301,7 @@ def test_slow_caller_does_not_block_other_jobs(work):
         def everybody_else():
             more = claim(5)
             assert len(more) == 5
-            assert Job.objects.renew(others[0].token).renewed == {j.id for j in others}
+            assert renew(others[0].token).renewed == {j.id for j in others}
             # Settle them in one batch with the job that the caller may have locked.
             pairs = [(one, Succeeded("3")) for one in [running, *others, *more]]
             return [one.write_status for one in Job.objects.settle(pairs)][1:]

@@ -32,6 +32,7 @@ from tests.support.job_rows import (
     isolation,
     locked,
     pause_during_claim,
+    renew,
     row,
 )
 from tests.tasks import add
@@ -277,7 +278,7 @@ def test_every_job_finishes_once_at_any_isolation_level(level, caplog):
             while Job.objects.pending().exists() or Job.objects.expired().exists():
                 held = claim(4)
                 for job in held[:1]:
-                    renewed, lost, busy = Job.objects.renew(job.token)
+                    renewed, lost, busy = renew(job.token)
                     assert renewed | busy == set(ids(held))
                     assert not lost
                 unsettled = [(job, Succeeded("1")) for job in held]

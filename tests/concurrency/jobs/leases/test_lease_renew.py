@@ -13,7 +13,7 @@ from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import run_together
-from tests.support.job_rows import claim, expire_lease_during, ids, locked, row
+from tests.support.job_rows import claim, expire_lease_during, ids, locked, renew, row
 
 pytestmark = pytest.mark.core
 
@@ -40,15 +40,15 @@ def test_recovery_before_renewal():
     [late] = create_claimed_jobs()
     end_lease(late)
     [again] = claim()
-    assert Job.objects.renew(late.token) == RenewalResult(NO_IDS, NO_IDS, NO_IDS)
-    assert Job.objects.renew(again.token).renewed == {late.id}
+    assert renew(late.token) == RenewalResult(NO_IDS, NO_IDS, NO_IDS)
+    assert renew(again.token).renewed == {late.id}
 
 
 def test_renewal_before_recovery():
     """A lease that was renewed in time can't be recovered by another worker."""
     [job] = create_claimed_jobs()
     end_lease(job, 60)
-    assert Job.objects.renew(job.token).renewed == {job.id}
+    assert renew(job.token).renewed == {job.id}
     assert claim() == []
 
 
@@ -61,9 +61,7 @@ def test_renewal_races_with_recovery_at_lease_expiry(settings):
     for turn in range(ROUNDS):
         [job] = create_claimed_jobs()
         end_lease(job, 0.001 * turn)
-        renewal, again = run_together(
-            [lambda job=job: Job.objects.renew(job.token), claim]
-        )
+        renewal, again = run_together([lambda job=job: renew(job.token), claim])
         after = row(job)
         if renewal.renewed:
             assert again == []
@@ -81,7 +79,7 @@ def test_lease_expires_during_renewal(settings):
     """If the lease expires between the lock and the UPDATE, the job is lost and recovered."""
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
     job, renewal = expire_lease_during(
-        lambda: create_claimed_jobs()[0], lambda job: Job.objects.renew(job.token)
+        lambda: create_claimed_jobs()[0], lambda job: renew(job.token)
     )
     assert renewal == RenewalResult(NO_IDS, {job.id}, NO_IDS)
     assert ids(claim()) == [job.id]
@@ -98,10 +96,10 @@ def test_locked_row_does_not_block_other_renewals():
         end_lease(job, 100)
     before = row(busy)
     with locked([busy]):
-        renewal = Job.objects.renew(busy.token)
+        renewal = renew(busy.token)
         assert renewal == RenewalResult({first.id, last.id}, NO_IDS, {busy.id})
         assert row(busy) == before
-    assert Job.objects.renew(busy.token).renewed == {first.id, busy.id, last.id}
+    assert renew(busy.token).renewed == {first.id, busy.id, last.id}
 
 
 @requires_row_locks
@@ -110,7 +108,7 @@ def test_locked_expired_lease_is_lost():
     [job] = create_claimed_jobs()
     end_lease(job)
     with locked([job]):
-        assert Job.objects.renew(job.token) == RenewalResult(NO_IDS, {job.id}, NO_IDS)
+        assert renew(job.token) == RenewalResult(NO_IDS, {job.id}, NO_IDS)
 
 
 def test_renewal_concurrent_with_settles():
@@ -122,7 +120,7 @@ def test_renewal_concurrent_with_settles():
     def keep():
         lost = set()
         while not stop.is_set():
-            lost |= Job.objects.renew(token).lost
+            lost |= renew(token).lost
         return lost
 
     def settle():

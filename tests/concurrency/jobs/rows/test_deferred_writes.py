@@ -8,7 +8,7 @@ from django_leasequeue.jobs.dispatch import supersede
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.helpers import DEADLINE, paused
-from tests.support.job_rows import claim, row
+from tests.support.job_rows import claim, renew, row
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
@@ -41,7 +41,7 @@ def test_worker_renews_during_open_transaction():
         ):
             slow.do(action)
         slow.do(queryset.change, priority=5)
-        assert Job.objects.renew(run.token).renewed == {job.pk}
+        assert renew(run.token).renewed == {job.pk}
         slow.commit()
     after = row(job)
     assert after["cancel_requested_at"] is not None
@@ -58,7 +58,7 @@ def test_worker_renews_during_repeatable_read_transaction(call):
             slow.do(superseding_task.dispatch, 3, 4)
         else:
             slow.do(getattr(Job.objects.filter(pk=job.pk), call))
-        assert Job.objects.renew(run.token).renewed == {job.pk}
+        assert renew(run.token).renewed == {job.pk}
 
 
 def test_force_release_after_cancel_at_repeatable_read():

@@ -7,6 +7,7 @@ import pytest
 from django.db import connection, transaction
 from django.db.models import F
 
+from django_leasequeue.jobs.steps import records
 from django_leasequeue.models import Job, Step
 from tests.support.factories import JobFactory
 from tests.support.helpers import BackgroundCall, run_together
@@ -37,7 +38,7 @@ def test_no_step_is_recorded_after_takeover(first):
 
     taking = BackgroundCall(take)
     with transaction.atomic():
-        assert Job.objects.record_step(job, "a", "1", 0.1, first=first)
+        assert records.record_step(Job.objects.all(), job, "a", "1", 0.1, first=first)
         taking.thread.start()
         # The takeover waits for the row lock, so it can't read before the step is committed.
         is_taken = taken.wait(UNBLOCKED_WRITE_SECONDS)
@@ -53,7 +54,9 @@ def test_workers_record_steps_concurrently():
 
     def record(job):
         for number in range(25):
-            assert Job.objects.record_step(job, f"s{number}", "1", 0.1, first=True)
+            assert records.record_step(
+                Job.objects.all(), job, f"s{number}", "1", 0.1, first=True
+            )
 
     run_together([lambda job=job: record(job) for job in jobs])
     assert [len(step_names(job)) for job in jobs] == [25] * 4

@@ -15,7 +15,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.queue_selection import QueueSelection
 from tests import tasks
 from tests.support.factories import JobFactory
-from tests.support.job_rows import WORKER, claim, ids, row
+from tests.support.job_rows import WORKER, claim, ids, renew, row
 
 pytestmark = pytest.mark.server
 
@@ -141,7 +141,7 @@ def create_jobs_with_shared_token():
 
 def test_renew_and_release_skip_rejected_row():
     token, [bad, *good] = create_jobs_with_shared_token()
-    renewed, lost, busy = Job.objects.renew(token)
+    renewed, lost, busy = renew(token)
     assert (renewed, lost, busy) == ({*ids(good)}, set(), {bad.pk})
     assert Job.objects.release(token) == {*ids(good)}
     assert row(bad)["processing_token"] == token

@@ -28,6 +28,7 @@ from tests.support.job_rows import (
     fake_retry_clock,
     ids,
     lock_timeout_error,
+    renew,
     row,
 )
 from tests.tasks import add
@@ -647,7 +648,7 @@ def test_tokens_work_with_char32_uuid_columns_on_mariadb():
     retype("CHAR(32)")
     try:
         [claimed] = claim()
-        assert Job.objects.renew(claimed.token).renewed == {job.pk}
+        assert renew(claimed.token).renewed == {job.pk}
         [settled] = Job.objects.settle([(claimed, Succeeded("3"))])
         assert settled.write_status.value == "written"
         assert Job.objects.get().last_token == claimed.token

@@ -12,7 +12,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, ids, row, table
+from tests.support.job_rows import claim, ids, renew, row, table
 
 pytestmark = pytest.mark.server
 
@@ -47,7 +47,7 @@ def test_former_worker_can_no_longer_write():
         if is_taken:
             claim()
         before = row(job)
-        renewal = Job.objects.renew(claimed.token)
+        renewal = renew(claimed.token)
         assert claimed.id not in renewal.renewed | renewal.busy
         [settled] = Job.objects.settle([(claimed, Succeeded("3"))])
         assert settled.write_status.value == "lost"

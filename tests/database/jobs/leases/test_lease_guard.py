@@ -8,6 +8,7 @@ from django.db import transaction
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.leases.settle import SettleStatus
+from django_leasequeue.jobs.steps import records
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -19,7 +20,7 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, row
+from tests.support.job_rows import claim, renew, row
 from tests.support.token_guard import (
     UnguardedWrite,
     require_lease_token,
@@ -41,13 +42,13 @@ OUTCOMES = [
 def record_step(job, first):
     """Record a step. Return False if the lease was lost, as the other operations do."""
     try:
-        return Job.objects.record_step(job, "a", "1", 0.5, first=first)
+        return records.record_step(Job.objects.all(), job, "a", "1", 0.5, first=first)
     except JobRunAborted:
         return False
 
 
 OPERATIONS = {
-    "renew": lambda job: Job.objects.renew(job.token),
+    "renew": lambda job: renew(job.token),
     "release": lambda job: Job.objects.release(job.token),
     "release one": lambda job: Job.objects.release(job.token, [job.id]),
     "report progress": lambda job: Job.objects.progress(job, "1"),

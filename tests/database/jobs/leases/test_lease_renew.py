@@ -1,4 +1,4 @@
-"""Tests for Job.objects.renew(): which leases it extends, and how it reports the rest."""
+"""Tests for Job.objects.renew_all(): which leases it extends, and how it reports the rest."""
 
 import uuid
 
@@ -18,6 +18,7 @@ from tests.support.job_rows import (
     deadlock_error,
     fake_retry_clock,
     ids,
+    renew,
     row,
     table,
 )
@@ -40,7 +41,7 @@ def test_renew_extends_lease():
     token = uuid.uuid4()
     job = create_leased_job(token, processing_until=DatabaseNow(100))
     before = row(job)
-    assert Job.objects.renew(token) == RenewalResult({job.pk}, set(), set())
+    assert renew(token) == RenewalResult({job.pk}, set(), set())
     after = row(job)
     assert 280 < lease_seconds_left(job) <= 300
     assert after.pop("processing_until") > before.pop("processing_until")
@@ -55,7 +56,7 @@ def test_renew_extends_all_jobs_of_token():
     ]
     other = JobFactory(leased=True)
     before = row(other)
-    assert Job.objects.renew(token).renewed == set(ids(own_jobs))
+    assert renew(token).renewed == set(ids(own_jobs))
     assert min(lease_seconds_left(job) for job in own_jobs) > 200
     assert row(other) == before
 
@@ -67,7 +68,7 @@ def test_renew_uses_lease_setting_of_each_queue(settings):
     long, short, usual = (
         create_leased_job(token, queue=name) for name in ("long", "short", "x")
     )
-    assert Job.objects.renew(token).renewed == {long.pk, short.pk, usual.pk}
+    assert renew(token).renewed == {long.pk, short.pk, usual.pk}
     assert lease_seconds_left(long) > 2900
     assert lease_seconds_left(short) <= 90
     assert 200 < lease_seconds_left(usual) <= 300
@@ -79,7 +80,7 @@ def test_expired_or_nearly_expired_lease_is_not_renewed(seconds_left):
     token = uuid.uuid4()
     job = create_leased_job(token, processing_until=DatabaseNow(seconds_left))
     before = row(job)
-    assert Job.objects.renew(token) == RenewalResult(set(), {job.pk}, set())
+    assert renew(token) == RenewalResult(set(), {job.pk}, set())
     assert row(job) == before
 
 
@@ -88,14 +89,14 @@ def test_renew_uses_safety_buffer_of_each_queue(settings):
     token = uuid.uuid4()
     bold = create_leased_job(token, queue="bold", processing_until=DatabaseNow(29))
     usual = create_leased_job(token, queue="x", processing_until=DatabaseNow(29))
-    assert Job.objects.renew(token) == RenewalResult({bold.pk}, {usual.pk}, set())
+    assert renew(token) == RenewalResult({bold.pk}, {usual.pk}, set())
 
 
 def test_renew_token_without_jobs():
     """A token without jobs isn't an error, as its last job may have just finished."""
     JobFactory(leased=True)
     before = table()
-    assert Job.objects.renew(uuid.uuid4()) == RenewalResult(set(), set(), set())
+    assert renew(uuid.uuid4()) == RenewalResult(set(), set(), set())
     assert table() == before
 
 
@@ -103,7 +104,7 @@ def test_lost_lease_does_not_prevent_renewing_others():
     token = uuid.uuid4()
     late = create_leased_job(token, processing_until=DatabaseNow(1))
     lasting = create_leased_job(token)
-    assert Job.objects.renew(token) == RenewalResult({lasting.pk}, {late.pk}, set())
+    assert renew(token) == RenewalResult({lasting.pk}, {late.pk}, set())
 
 
 def test_job_finished_or_deleted_during_renewal(monkeypatch):
@@ -119,7 +120,7 @@ def test_job_finished_or_deleted_during_renewal(monkeypatch):
         return original(rows)
 
     monkeypatch.setattr(db, "lock_available_rows", take)
-    assert Job.objects.renew(kept.token) == RenewalResult({kept.id}, set(), set())
+    assert renew(kept.token) == RenewalResult({kept.id}, set(), set())
     assert set(table()) == {settled.id, kept.id}
 
 
@@ -136,7 +137,7 @@ def test_lease_expires_while_waiting_for_row_lock(monkeypatch):
         return taken
 
     monkeypatch.setattr(db, "lock_available_rows", take)
-    renewal = Job.objects.renew(kept.token)
+    renewal = renew(kept.token)
     # The first attempt was rolled back, including the expiry that the patch wrote.
     assert renewal == RenewalResult({late.id, kept.id}, set(), set())
     assert min(lease_seconds_left(row_of) for row_of in Job.objects.all()) > 200
@@ -147,7 +148,7 @@ def test_renew_does_not_recreate_deleted_job():
     JobFactory()
     [held] = claim()
     Job.objects.all().delete()
-    assert Job.objects.renew(held.token) == RenewalResult(set(), set(), set())
+    assert renew(held.token) == RenewalResult(set(), set(), set())
     assert table() == {}
 
 
@@ -157,7 +158,7 @@ def test_renew_retries_transient_errors():
     JobFactory()
     [held] = claim()
     with failing_statements(deadlock_error(), times=2, match="UPDATE") as refused:
-        assert Job.objects.renew(held.token).renewed == {held.id}
+        assert renew(held.token).renewed == {held.id}
     assert len(refused) == 2
 
 
@@ -170,7 +171,7 @@ def test_renew_raises_persistent_error(monkeypatch):
     before = row(held)
     always = failing_statements(deadlock_error(), times=10**6, match="UPDATE")
     with fake_retry_clock(), always as refused, pytest.raises(DatabaseError):
-        Job.objects.renew(held.token)
+        renew(held.token)
     assert len(refused) > 1
     assert row(held) == before
 
@@ -180,7 +181,7 @@ def test_renew_without_skip_locked_support(monkeypatch):
     monkeypatch.setattr(connection.features, "has_select_for_update_skip_locked", False)
     JobFactory()
     [held] = claim()
-    assert Job.objects.renew(held.token).renewed == {held.id}
+    assert renew(held.token).renewed == {held.id}
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -188,5 +189,5 @@ def test_renew_on_other_database():
     """renew() uses the database selected with using()."""
     JobFactory(using="other")
     [held] = claim(using="other")
-    assert Job.objects.renew(held.token).renewed == set()
-    assert Job.objects.using("other").renew(held.token).renewed == {held.id}
+    assert renew(held.token).renewed == set()
+    assert renew(held.token, "other").renewed == {held.id}

@@ -132,12 +132,14 @@ def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     lost, new, _ = create_lost_and_new_runs()
     jobs = Job.objects.all()
     assert records.read_records(jobs, new, "") == []
-    jobs.record_step(new, "charge", '"ch_new"', 0.1, first=True)
+    records.record_step(jobs.all(), new, "charge", '"ch_new"', 0.1, first=True)
     before = row(new)
     for call in (
         lambda: records.read_records(jobs, lost, ""),
         lambda: records.read_results(jobs, lost, ["charge"]),
-        lambda: jobs.record_step(lost, "charge", '"ch_lost"', 0.1, first=True),
+        lambda: records.record_step(
+            jobs.all(), lost, "charge", '"ch_lost"', 0.1, first=True
+        ),
     ):
         with pytest.raises(JobRunAborted, match="another job has its id"):
             call()

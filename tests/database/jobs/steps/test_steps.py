@@ -9,6 +9,7 @@ from django.db import IntegrityError, connection
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
+from django_leasequeue.jobs.steps import records
 from django_leasequeue.jobs.steps.open_steps import advance_loop, advance_sleep
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import Succeeded
@@ -39,7 +40,9 @@ def job():
 
 def record(job, name="a", result="1", *, seconds=0.5, first=False):
     with require_lease_token():
-        return Job.objects.record_step(job, name, result, seconds, first=first)
+        return records.record_step(
+            Job.objects.all(), job, name, result, seconds, first=first
+        )
 
 
 def settle(*jobs):

@@ -15,7 +15,7 @@ from django_leasequeue.worker.connections.statement_timeout import StatementTime
 from tests.support.databases.drivers import made_up_backend_pid
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread
-from tests.support.job_rows import capture_statements, claim
+from tests.support.job_rows import capture_statements, claim, renew
 
 pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
 SLEEP_SQL = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}
@@ -118,7 +118,7 @@ def test_worker_operations_need_no_session_state(settings):
     JobFactory.create_batch(2)
     with capture_statements() as seen:
         first, second = claim()
-        Job.objects.renew(first.token)
+        renew(first.token)
         Job.objects.progress(first, "1")
         Job.objects.release(first.token, [first.id], death="killed")
         Job.objects.cancel_requested([second.token])
