@@ -1,12 +1,7 @@
 """Pause and resume queues.
 
 A timed pause is over as soon as the database's clock reaches `paused_until`, without
-any write. Earlier releases don't know that column, which has two consequences:
-
-- Their workers wait until `paused_at` is NULL. So a worker that polls after the end of a
-  pause clears it.
-- Their resume() leaves `paused_until` behind, which must not end their next pause. So a
-  timed pause sets `resumed_at` to NULL, and `paused_until` counts only while that lasts.
+any write.
 
 A global pause is a row of its own (db.GLOBAL_PAUSE), so it covers queues that are first
 used later, and leaves the other rows as they are.
@@ -20,7 +15,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Case, Exists, F, Model, Q, QuerySet, When
+from django.db.models import Case, Exists, Model, Q, QuerySet, When
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
@@ -30,7 +25,7 @@ from django_leasequeue.tasks.queue_selection import truncate_for_column
 from django_leasequeue.tasks.time_arguments import clean_end_time
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job, Queue
+    from django_leasequeue.models import Queue
 
 # Seconds to retry a pause or resume after transient database errors.
 RETRY_SECONDS = 10.0
@@ -38,17 +33,7 @@ RETRY_SECONDS = 10.0
 # reads them again. So this long after a pause, every job that may yet run is marked as running.
 SLOW_CLAIM_SECONDS = 1.0
 
-_IS_TIMED = Q(
-    paused_at__isnull=False, paused_until__isnull=False, resumed_at__isnull=True
-)
-_HAS_ENDED = _IS_TIMED & Q(paused_until__lte=db.DatabaseNow())
-IS_PAUSED = Q(paused_at__isnull=False) & ~_HAS_ENDED
-# `resumed_at` comes first, because MySQL evaluates assignments from left to right.
-_CLEARED_PAUSE = {
-    "resumed_at": F("paused_until"),
-    "paused_at": None,
-    "paused_until": None,
-}
+IS_PAUSED = Q(paused_at__isnull=False) & ~Q(paused_until__lte=db.DatabaseNow())
 
 
 class PausedQueues:
@@ -74,7 +59,7 @@ def describe_global_pause() -> str:
 
 def was_paused_after(time: datetime) -> Q:
     """Return the filter for queues that are paused, or whose pause ended after `time`."""
-    had_ended = _IS_TIMED & Q(paused_until__lte=time)
+    had_ended = Q(paused_until__lte=time)
     return (Q(paused_at__isnull=False) & ~had_ended) | Q(resumed_at__gt=time)
 
 
@@ -96,16 +81,17 @@ def pause(
         "paused_by": clean_text(rows, "paused_by", by, argument="by"),
         "reason": clean_text(rows, "reason", reason, argument="reason"),
     }
-    ends_sooner = _IS_TIMED
+    ends_sooner = Q(paused_until__isnull=False)
     if until is not None:
         if (end := clean_pause_end(until, rows.db)) is None:
             return False
-        ends_sooner &= Q(paused_until__lt=end)
+        ends_sooner = Q(paused_until__lt=end)
         since = Case(
             When(IS_PAUSED, then="paused_at"),
             default=db.DatabaseNow(),
             output_field=db.get_field(rows.model, "paused_at"),
         )
+        # Processes of 0.6.0 ignore `paused_until` unless `resumed_at` is NULL.
         paused.update(paused_at=since, paused_until=end, resumed_at=None, resumed_by="")
     changeable = rows.filter(Q(paused_at__isnull=True) | ends_sooner, name=name)
 
@@ -135,29 +121,10 @@ def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
         "resumed_by": clean_text(rows, "resumed_by", by, argument="by"),
     }
     forget_pause(rows, name)
-    row = rows.filter(name=name)
-    was_paused = _update_queue_row(row.filter(IS_PAUSED), resumed)
-    # If all workers are of an earlier release, nothing else clears a pause that has ended.
-    if was_paused or _update_queue_row(row.filter(_HAS_ENDED), _CLEARED_PAUSE):
+    was_paused = _update_queue_row(rows.filter(IS_PAUSED, name=name), resumed)
+    if was_paused:
         db.notify_workers(rows.db, jobs_table)
     return was_paused
-
-
-def clear_ended_pauses(jobs: QuerySet[Job]) -> None:
-    """Record the timed pauses that have ended as resumed, and wake the workers.
-
-    Locked rows are skipped, so that a claim never waits for a caller of pause().
-    """
-    model: type[Queue] = db.get_model_from_same_app(jobs.model, "Queue")
-    rows: QuerySet[Queue] = QuerySet(model, using=jobs.db)
-    with db.write_transaction(jobs):
-        ended = rows.filter(_HAS_ENDED).values_list("name", flat=True)
-        names = db.lock_available_rows(ended)
-        # One UPDATE for several names could scan the table on MySQL, and meet locked rows.
-        for name in names:
-            rows.filter(name=name).update(**_CLEARED_PAUSE)
-        if names:
-            db.notify_workers(jobs.db, jobs.model._meta.db_table)
 
 
 def _update_queue_row(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Case, Max, Q, QuerySet, When
+from django.db.models import Max, Q, QuerySet
 from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 # The GroupWait table lists the jobs that are waiting for a group. Jobs that wait for
 # other jobs (`after`) are listed there too, with this empty label as their group. No
-# real group has an empty label, and workers of release 0.1.0 ignore such rows.
+# real group has an empty label.
 PLACEHOLDER_GROUP_LABEL = ""
 # The status that is reported for an awaited job whose row has been deleted.
 REMOVED_STATUS = "removed"
@@ -240,11 +240,8 @@ def block_retried_dependent_jobs(
     if followers := ids - groups.keys():
         db.filter_by_ids(rows, followers).update(blocked=Blocked.AWAITS_JOBS)
     if others := ids - followers:
-        has_no_limits = When(limits__isnull=True, then=Blocked.AWAITS_GROUP.value)
         changes = events.repeat_awaited_groups({pk: groups[pk] for pk in others})
-        changes["blocked"] = Case(
-            has_no_limits, default=Blocked.AWAITS_GROUP_WITH_LIMITS.value
-        )
+        changes["blocked"] = Blocked.AWAITS_GROUP
         db.filter_by_ids(rows, others).update(**changes)
     _mark_jobs_as_waiting(rows, ids, groups)
 

@@ -33,7 +33,7 @@ from django_leasequeue.jobs.workflows.dependencies import (
     get_group_wait_queryset,
 )
 from django_leasequeue.jobs.workflows.followers import DependencyCheckBacklog
-from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
+from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.utils.validation import check_storable_string
 
@@ -231,7 +231,7 @@ def _start_batch_of_waiting_jobs(
 
 
 def _unblock_jobs(
-    rows: QuerySet[Job], jobs: QuerySet[Job], group: str | None = None
+    rows: QuerySet[Job], jobs: QuerySet[Job], group: str
 ) -> tuple[list[int], int]:
     """Unblock jobs whose group has finished. Return (ids of the locked rows, number unblocked).
 
@@ -239,33 +239,12 @@ def _unblock_jobs(
     """
     locked = db.lock_available_ids(jobs)
     # Before the lock, these jobs may have been retried together with a member of the group.
-    if not locked or (group and _get_newest_unfinished_id(rows, group)):
+    if not locked or _get_newest_unfinished_id(rows, group):
         return [], 0
     waiting = {"blocked__in": AWAITING_GROUP_STATES, "status": Status.PENDING}
     return locked, db.filter_by_ids(rows, locked, **waiting).update(
         blocked=unblocked_state_expression(), unblocked_at=db.DatabaseNow()
     )
-
-
-def unblock_jobs_left_by_old_workers(rows: QuerySet[Job]) -> None:
-    """Unblock jobs that a worker of release 0.1.0 left waiting for a finished group.
-
-    When a group finishes, such a worker deletes the GroupWait rows of the waiting jobs.
-    But if a job also has a concurrency or rate limit, the worker doesn't reset its
-    `blocked` column, so the job would never run.
-    """
-    still_blocked = rows.filter(
-        status=Status.PENDING,
-        limits__isnull=False,
-        blocked=Blocked.AWAITS_GROUP_WITH_LIMITS,
-        group_wait__isnull=True,
-    ).order_by()
-    while ids := list(still_blocked.values_list("pk", flat=True)[:BATCH_SIZE]):
-        parts = db.update_in_bulk_or_one_by_one(
-            db.filter_by_ids(rows, ids), partial(_unblock_jobs, rows)
-        )
-        if not any(count for _, count in parts):
-            return
 
 
 def _get_deleted_ids(rows: QuerySet[Job], ids: set[int]) -> set[int]:

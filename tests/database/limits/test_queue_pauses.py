@@ -6,6 +6,7 @@ from uuid import uuid4
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
+from django.db import connection
 
 from django_leasequeue import Rate, db
 from django_leasequeue.models import Job, Queue
@@ -14,6 +15,7 @@ from django_leasequeue.monitoring.health import PAUSED_JOBS_THRESHOLD, Limits, h
 from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support.factories import JobFactory
+from tests.support.helpers import eventually
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.support.tasks import pausing
 from tests.tasks import add
@@ -134,51 +136,15 @@ def test_pause_without_an_end_wins(clock, is_timed_first):
     assert get_queue().paused_by == "ann"
 
 
-@pytest.mark.parametrize("is_cleared", [False, True])
-def test_pause_after_an_ended_one_starts_anew(clock, is_cleared):
+def test_pause_after_an_ended_one_starts_anew(clock):
     Queue.objects.pause("mail", until=HOUR)
     end = get_queue().resumes_at
     clock.move(2 * HOUR)
-    if is_cleared:
-        claim()
     assert Queue.objects.pause("mail", until=HOUR)
     assert is_paused()
     assert get_queue().paused_at > end
     clock.move(HOUR)
     assert not is_paused()
-
-
-# --- Earlier releases, which know only `paused_at`
-
-
-@pytest.mark.parametrize(
-    "clear",
-    [lambda: claim(queues="post"), lambda: Queue.objects.resume("mail", by="bob")],
-    ids=["claim", "resume"],
-)
-def test_ended_pause_is_cleared(clock, clear):
-    Queue.objects.pause("mail", until=HOUR)
-    Queue.objects.pause("later", until=END)
-    end = get_queue().resumes_at
-    clock.move(2 * HOUR)
-    assert not clear()
-    queue = get_queue()
-    assert (queue.paused_at, queue.paused_until) == (None, None)
-    assert (queue.resumed_at, queue.resumed_by) == (end, "")
-    assert Queue.objects.paused().get().name == "later"
-
-
-def test_outdated_end_does_not_end_the_pause_of_an_earlier_release(clock):
-    Queue.objects.pause("mail", until=HOUR)
-    # These are the writes of that release's resume() and pause().
-    Queue.objects.update(paused_at=None, resumed_at=db.DatabaseNow())
-    assert not is_paused()
-    Queue.objects.update(paused_at=db.DatabaseNow())
-    assert not Queue.objects.pause("mail", until=2 * HOUR)
-    assert read_queues("default", []).queues[0].paused_until is None
-    clock.move(3 * HOUR)
-    claim()
-    assert is_paused()
 
 
 # --- Claims
@@ -205,6 +171,31 @@ def test_claim_reports_the_end_and_then_takes_the_job(clock, queues, tracks_lane
     assert claim_once().seconds_until_due is None
 
 
+def test_ended_pause_does_not_hide_the_end_of_another(clock):
+    Queue.objects.pause("mail", until=HOUR)
+    Queue.objects.pause("post", until=3 * HOUR)
+    clock.move(2 * HOUR)
+    assert not Queue.objects.resume("mail")
+    poll = db.poll_lanes(Job.objects.all(), None)
+    assert HOUR / 2 < poll.next_resume_in_seconds <= HOUR + 0.001
+
+
+@pytest.mark.skipif(connection.vendor != "sqlite", reason="Needs SQLite's clock.")
+def test_pause_that_ends_between_the_rows_of_a_poll_is_reported():
+    def wait_after_first_row(execute, sql, *args):
+        result = execute(sql, *args)
+        if "has_limited_jobs" in sql:
+            eventually(lambda: not Queue.objects.paused().exists())
+        return result
+
+    for queue in ("mail", "post"):
+        JobFactory(queue=queue)
+    Queue.objects.pause("mail", until=0.2)
+    with connection.execute_wrapper(wait_after_first_row):
+        poll = db.poll_lanes(Job.objects.all(), None)
+    assert len(poll.lanes) == 2 or poll.next_resume_in_seconds is not None
+
+
 def test_poll_is_one_statement_before_during_and_after_a_pause(clock):
     def count_statements():
         with capture_statements() as statements:
@@ -215,7 +206,6 @@ def test_poll_is_one_statement_before_during_and_after_a_pause(clock):
     Queue.objects.pause("mail", until=HOUR)
     assert count_statements() == 1
     clock.move(HOUR)
-    claim()
     assert count_statements() == 1
 
 

@@ -151,13 +151,6 @@ def test_every_run_counts_against_rate(clock, way):
     assert claim_ids() == job_ids
 
 
-def test_limits_apply_to_job_unblocked_by_older_release():
-    job_ids = dispatch(3)
-    jobs_with_ids(job_ids).update(blocked=0)
-    assert claim_ids() == job_ids[:1]
-    assert not Job.objects.filter(blocked=0).exists()
-
-
 def test_rate_limited_jobs_are_not_prefetched_or_overtaken():
     job_ids = dispatch(3, Rate("k", 100, per=HOUR), priority=1)
     plain = dispatch(3, [])
@@ -316,11 +309,17 @@ def test_changing_arguments_keeps_limit_if_key_is_unchanged():
     assert claim_ids() == job_ids[:1]
 
 
+def test_job_that_waits_for_a_group_does_not_hide_other_jobs_with_limits():
+    dispatch(1, [], group="g", delay=HOUR)
+    dispatch(1, after_group="g")
+    job_ids = dispatch(1)
+    assert claim_ids() == job_ids
+
+
 def test_rate_applies_to_jobs_waiting_for_group():
     dispatch(1, [], group="g")
     job_ids = dispatch(2, after_group="g")
     assert jobs_with_ids(job_ids).first().after_group == "g"
-    Job.objects.start_left_behind()
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
