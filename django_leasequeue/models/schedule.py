@@ -332,8 +332,8 @@ class Schedule(models.Model):
     # - `former`: the hashes of earlier definitions, oldest first, and the task's
     #   previous names (see jobs/schedules/renames.py). Any schedule also uses it for the names
     #   of its arguments' enum members, fields and parameters (see jobs/schedules/arguments.py).
-    # - `seen_at`: when a worker last confirmed that its code still defines the
-    #   schedule.
+    # - `seen_at`: when a worker last stored the definition. Later confirmations are in
+    #   Declaration, but workers of 0.6.0 may write them here.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)
@@ -436,9 +436,8 @@ class Schedule(models.Model):
 class Declaration(models.Model):
     """The list of schedules that one version of the project's code defines.
 
-    Workers regularly confirm that their code still defines each schedule. If there are
-    many schedules, they save writes by updating `seen_at` on this one row instead of on
-    every Schedule.
+    Workers regularly confirm that their code still defines each schedule, by updating
+    `seen_at` on this one row.
     """
 
     id = models.BigAutoField(primary_key=True)

@@ -87,9 +87,6 @@ def apply_changes(
         changes["since"] = now
         if schedule.last_tick is not None and schedule.last_tick > now:
             changes["last_tick"] = now  # The database's clock was set back.
-        if schedule.created_at > now:
-            # Workers of earlier releases would postpone an interval until that time.
-            changes["created_at"] = now
     for name, value in changes.items():
         setattr(schedule, name, value)
     changes["next_tick"] = schedule.next_tick = firing.get_next_run_time(schedule, now)

@@ -12,7 +12,9 @@ from django.db.models import F
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
+from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.schedules import declare, lines
+from django_leasequeue.schedules.declarations import is_declared_in_code
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from tests.support.helpers import failing_statements, together
@@ -54,7 +56,8 @@ def declare_changes(**options):
 
 def expire_declarations():
     """Backdate `seen_at`, as if no worker had declared any schedule for ten minutes."""
-    Schedule.objects.update(seen_at=DatabaseNow(-LONG))
+    for model in (Schedule, Declaration):
+        model.objects.update(seen_at=DatabaseNow(-LONG))
 
 
 def get_schedule(name="s"):
@@ -73,7 +76,7 @@ def test_declared_schedules_are_stored_once(set_declared):
     assert (stored.origin, stored.limit, stored.args) == ("code", 3, [1, 2])
     with capture_statements() as sent:
         assert declare_changes() == {}
-    assert len(sent) == 2
+    assert len(sent) == 3
     assert fire_schedule(stored) is None
     assert get_schedule("s").next_tick > get_schedule("s").created_at
 
@@ -126,7 +129,7 @@ def test_old_code_does_not_revert_changes_of_new_code(set_declared):
     assert declare_changes() == {}
     assert all(Schedule.objects.values_list("enabled", flat=True))
     # Simulate that the last worker with the old code has stopped.
-    Schedule.objects.filter(name="only_old").update(seen_at=DatabaseNow(-LONG))
+    expire_declarations()
     assert declare_changes() == {"disabled": ["only_old"]}
     assert get_schedule("only_old").next_tick is None
 
@@ -183,13 +186,15 @@ def test_schedule_of_another_project_is_not_disabled(set_declared):
     assert get_schedule("t").module == "tests.tasks"
 
 
-def test_declare_refreshes_only_stale_seen_at(set_declared):
+def test_declare_confirms_schedules_without_writing_their_rows(set_declared):
     set_declared(s=RULE, t=RULE)
     declare_changes()
-    Schedule.objects.filter(name="s").update(seen_at=DatabaseNow(-60))
-    before, untouched = get_schedule().seen_at, get_schedule("t").seen_at
+    expire_declarations()
+    before = list(Schedule.objects.values())
+    assert not is_declared_in_code(get_schedule())
     declare_changes()
-    assert get_schedule().seen_at > before and get_schedule("t").seen_at == untouched
+    assert all(map(is_declared_in_code, Schedule.objects.all()))
+    assert list(Schedule.objects.values()) == before
 
 
 def test_rows_without_seen_at_do_not_delay_changes(set_declared):
@@ -197,13 +202,14 @@ def test_rows_without_seen_at_do_not_delay_changes(set_declared):
     set_declared(s=RULE, gone=RULE, changed=RULE)
     declare_changes()
     Schedule.objects.update(seen_at=None)
+    Declaration.objects.all().delete()
     set_declared(s=RULE, changed=every(minutes=20, args=[1, 2]), new=RULE)
     assert declare_changes() == {
         "added": ["new"],
         "changed": ["changed"],
         "disabled": ["gone"],
     }
-    assert get_schedule().seen_at
+    assert is_declared_in_code(get_schedule())
 
 
 def test_admin_schedule_with_the_same_name_is_kept(set_declared):

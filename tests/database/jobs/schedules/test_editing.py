@@ -11,6 +11,7 @@ from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.schedules import declare
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import (
@@ -141,7 +142,8 @@ def test_name_is_rejected_while_declared_in_code():
         put_schedule()
     with refused():
         Schedule.objects.remove("mine", "s")
-    Schedule.objects.update(seen_at=DatabaseNow(-200))
+    for model in (Schedule, Declaration):
+        model.objects.update(seen_at=DatabaseNow(-200))
     assert declare("default").disabled == ["s"]
     assert put_schedule().state == Schedule.objects.get(name="mine").state == "active"
 

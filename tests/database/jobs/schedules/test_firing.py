@@ -172,8 +172,6 @@ def test_resume_recovers_an_interval_that_was_stored_while_the_clock_was_ahead()
     Schedule.objects.all().resume()
     after = refetch(schedule)
     assert after.next_tick - INTERVAL <= database_now() < after.next_tick
-    # Earlier releases have no ticks before this time, and must find the same next one.
-    assert after.created_at < after.next_tick
     with moving_clock() as clock:
         clock.move(INTERVAL)
         assert [job.tick for job in fire_schedule(schedule).jobs] == [after.next_tick]

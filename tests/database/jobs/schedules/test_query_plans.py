@@ -15,7 +15,7 @@ from django_leasequeue.worker.chores import scheduler
 from django_leasequeue.worker.connections import statement_timeout
 from tests.support import query_plans
 from tests.support.callers import caller
-from tests.support.factories import JobFactory, make_worker
+from tests.support.factories import JobFactory
 from tests.support.job_rows import capture_statements
 from tests.support.scheduling import (
     HALF_INTERVAL,
@@ -225,7 +225,6 @@ def test_due_tick_fires_before_all_declarations_are_stored(ticker, set_declared)
 
 def test_many_schedules_are_confirmed_by_one_declaration_row(set_declared):
     declarer = declarations.ScheduleSynchronizer("default")
-    make_worker(versions={"protocol": 1})
     (
         declare_all(declarer),
         make_stale(Schedule),
@@ -241,14 +240,6 @@ def test_many_schedules_are_confirmed_by_one_declaration_row(set_declared):
     assert all(map(declarations.is_declared_in_code, Schedule.objects.all()))
     Schedule.objects.filter(name="c").delete()
     assert declare_all(declarer) == {"added": "c"}
-
-
-def test_each_row_is_confirmed_while_an_older_release_runs(set_declared):
-    declarer = declarations.ScheduleSynchronizer("default")
-    declare_all(declarer), make_stale(Schedule), declare_all(declarer)
-    make_worker()
-    declare_all(declarer)
-    assert Schedule.objects.filter(seen_at__gt=DatabaseNow(-150)).count() == 5
 
 
 def test_old_code_reverts_many_schedules_only_after_new_code_stops(set_declared):
