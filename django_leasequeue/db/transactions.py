@@ -7,12 +7,11 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.conf import settings
-from django.db import Error, connections, models, transaction
+from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import Model, QuerySet
 
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.group_replication import checked_atomic
@@ -24,8 +23,6 @@ from django_leasequeue.utils.private_api.transactions import (
     is_test_case_atomic_block,
     sqlite_begin_immediate,
 )
-
-M = TypeVar("M", bound=Model)
 
 
 @contextmanager
@@ -293,30 +290,6 @@ def limit_mysql_timeout(
             # Don't hide the block's error if the connection is lost.
             with suppress(Error):
                 cursor.execute(f"SET SESSION {variable} = {previous_timeout}")
-
-
-def with_lock_timeout(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
-    """Return a queryset whose update() waits at most `seconds` for a lock on PostgreSQL.
-
-    Use it outside a transaction.
-    """
-    if connections[rows.db].vendor != "postgresql":
-        return rows
-    return rows.filter(_SetLockTimeout(seconds))
-
-
-class _SetLockTimeout(models.Func):
-    """An always-true condition that sets PostgreSQL's lock_timeout before the row is locked."""
-
-    arity = 0
-    conditional = True  # pyright: ignore[reportIncompatibleMethodOverride, reportAssignmentType]
-
-    def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
-        super().__init__(output_field=models.BooleanField())
-
-    def as_sql(self, *_: Any, **__: Any) -> Any:
-        return f"({_lock_timeout_sql(self.seconds)} IS NOT NULL)", []
 
 
 class DatabaseNowSettingLockTimeout(DatabaseNow):

@@ -32,15 +32,13 @@ class ThreadUsage(NamedTuple):
 
 def read_thread_usage(row: object) -> ThreadUsage | None:
     """Return the usage in the attributes of a worker's row, or None if it is unknown."""
-    # Figures that an earlier release has pickled lack the attributes.
-    values: list[Any] = [getattr(row, name, None) for name in ThreadUsage._fields]
+    values: list[Any] = [getattr(row, name) for name in ThreadUsage._fields]
     return None if None in values else ThreadUsage(*values)
 
 
 def describe_halt(worker: Any, queue: str, ready_seconds: float) -> str | None:
     """Return a sentence if a worker has been idle while a job of its queue was ready."""
-    # Figures that an earlier release has pickled lack the attribute.
-    if min(getattr(worker, "idle_seconds", None) or 0, ready_seconds) < _HALT_SECONDS:
+    if min(worker.idle_seconds or 0, ready_seconds) < _HALT_SECONDS:
         return None
     return _(
         "Worker %(worker)s has free threads, but has taken no job for over a minute, although "

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 # Maximum number of jobs per queue that one limit unblocks ahead of time. Whenever one
 # of them starts, the next waiting job is unblocked.
 MAX_WOKEN_JOBS = 100
-# The `awaits` of an entry whose job keeps its turn. Released workers delete such entries.
+# The `awaits` of an entry whose job keeps its turn.
 KEEPS_TURN = 0
 # The order of the jobs in a waiting line.
 WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")

@@ -71,7 +71,7 @@ class WaitingJob(models.Model):
     # The job's own limit: the total cost per period for a rate limit, or the
     # number of simultaneous jobs for a concurrency key.
     limit = models.PositiveIntegerField()
-    # How much of the limit the job uses. Workers of 0.4.0 leave it NULL, which means 1.
+    # How much of the limit the job uses. NULL, as in rows from 0.4.0, means 1.
     cost = models.IntegerField(null=True)
     # The id of the WaitingLine whose limit is currently holding the job back. A job
     # with several limits can be in several lines at once. Its entries in the other

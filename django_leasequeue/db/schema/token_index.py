@@ -6,7 +6,7 @@ can fill that index with dead entries.
 
 So on PostgreSQL, the token index has the condition `processing_token IS NOT NULL`, and
 searches by token don't mention the status. A check constraint makes both conditions
-equivalent. The searches of earlier releases can use the index too.
+equivalent.
 """
 
 from __future__ import annotations

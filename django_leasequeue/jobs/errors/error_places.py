@@ -66,8 +66,8 @@ def find_place(
     installed package, or else None.
     """
     traceback = _repair_cut(traceback)
-    # Drop the message, in which earlier releases don't indent a quoted traceback. A
-    # group's message must stay, because the members follow it.
+    # Drop the message, in which the errors of earlier releases have quoted tracebacks that
+    # aren't indented. A group's message must stay, because the members follow it.
     if message and not message.endswith(("sub-exception)", "sub-exceptions)")):
         last_line = f"\n{exception_class}: {message[:_UNCUT_MESSAGE_LENGTH]}"
         if (start := traceback.rfind(last_line)) >= 0:

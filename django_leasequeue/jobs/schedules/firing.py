@@ -69,7 +69,7 @@ RECORD_PROBLEM_RETRY_SECONDS = 10.0
 _MAX_TRANSACTION_SECONDS = 0.5
 _MISSED_RUN_MESSAGE = "It was missed, and those are not run."
 # Starts the reason for declining a tick that only polls whether the schedule is due. The
-# time of the last run follows, and workers of every release read it from `skipped_why`.
+# time of the last run follows, and workers read it from `skipped_why`.
 NOT_DUE_PREFIX = "Not due. Waiting since "
 # The list in Schedule.former mixes several kinds of strings, which the model lists.
 # The earlier names of the schedule's task start with this prefix.

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 MAX_STEP_NAME_LENGTH = 255
 # The same for the name of a loop, sleep or signal, which is stored with a prefix.
 MAX_PREFIXED_NAME_LENGTH = 200
-# A signal shares its row only with the first wait for it. Workers of earlier releases
-# therefore still see the timeout of that wait, and none of the later waits.
+# A signal shares its row only with the first wait for it. The later waits have rows
+# of their own, whose names have this prefix.
 REPEATED_WAIT_PREFIX = f"{StepKind.SIGNAL}#"
 
 #: Matches a sleep or a wait for a signal that a run has begun, and that none has passed.

@@ -2,8 +2,7 @@
 
 A claim that meets such a job *attaches* the key "task:NAME" to it, as its last
 concurrency key. The job then waits like any other, outside the index that claims read.
-The key's own limit is never reached, so only the pause or the override has an effect,
-and workers of earlier releases just run the job.
+The key's own limit is never reached, so only the pause or the override has an effect.
 
 A job with a key is slower to claim, so the key is detached when it no longer applies:
 in bulk from the waiting jobs, and from any other job by the claim that meets it.

@@ -1,7 +1,7 @@
 """Tell when a job is or was really due, in Python and for the ORM.
 
 A job has a turn only while its `run_at` equals its `turn_at`. So any write to `run_at`
-ends the turn, even if it comes from a release that doesn't know about shares.
+ends the turn, even if it comes from code that doesn't know about shares.
 """
 
 from datetime import datetime
