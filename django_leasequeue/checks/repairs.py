@@ -9,7 +9,7 @@ from django.db.models import Model
 
 from django_leasequeue.checks import make_check_message
 from django_leasequeue.conf import conf
-from django_leasequeue.db.schema.repairs import get_repairs
+from django_leasequeue.db.schema.repairs import get_repairs, get_triggers_sql
 from django_leasequeue.models import Job
 from django_leasequeue.utils.private_api.framework import has_applied_migrations
 
@@ -22,10 +22,12 @@ def check_indexes_and_triggers(
     if not has_applied_migrations(connection, Job._meta.app_label):
         return
     tables = connection.introspection.table_names()
+    # This takes several queries, so it is done once for all tables.
+    triggers_sql = get_triggers_sql(connection, Job._meta.db_table, conf.notify)
     for model in models:
         if model._meta.db_table not in tables:
             continue  # W112 reports this.
-        repairs = get_repairs(connection, model, Job._meta.db_table, conf.notify)
+        repairs = get_repairs(connection, model, triggers_sql)
         for name, statements in repairs.items():
             sql = "\n".join(f"{statement.strip()};" for statement in statements)
             yield make_check_message(

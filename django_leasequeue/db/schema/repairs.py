@@ -33,13 +33,21 @@ UNION SELECT tgname FROM pg_trigger WHERE tgrelid = %s::regclass AND tgenabled I
 """
 
 
-def get_repairs(
-    connection: Any, model: type[Model], job_table: str, notify: bool
-) -> dict[str, list[str]]:
-    """Return the SQL that creates each object that the model's table lacks, by name.
+def get_triggers_sql(connection: Any, job_table: str, notify: bool) -> list[str]:
+    """Return the SQL that creates the triggers of all tables, and the indexes for them.
 
     The wake-up triggers are expected only with `notify`.
     """
+    return [
+        *(create_notify_triggers_sql(connection, job_table) if notify else ()),
+        *create_stamps_sql(connection, job_table),
+    ]
+
+
+def get_repairs(
+    connection: Any, model: type[Model], triggers_sql: list[str]
+) -> dict[str, list[str]]:
+    """Return the SQL that creates each object that the model's table lacks, by name."""
     table, editor = model._meta.db_table, get_builtin_schema_editor(connection)
     with connection.cursor() as cursor:
         existing = connection.introspection.get_constraints(cursor, table)
@@ -71,8 +79,7 @@ def get_repairs(
     statements = [
         *get_model_indexes_sql(editor, model),
         *(str(unique.create_sql(model, editor)) for unique in uniques),
-        *(create_notify_triggers_sql(connection, job_table) if notify else ()),
-        *create_stamps_sql(connection, job_table),
+        *triggers_sql,
     ]
     repairs: dict[str, list[str]] = {}
     function = ""

@@ -7,8 +7,10 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue.checks import pgpool, servers
+from django_leasequeue.checks.repairs import check_indexes_and_triggers
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.worker import web
@@ -150,3 +152,14 @@ def test_worker_in_a_web_process_refuses_too(caplog):
         assert call_view() == {"status": "error"}
     assert "leasequeue.W123" in caplog.text
     assert row(job)["status"] == Status.PENDING
+
+
+def test_check_of_the_triggers_looks_up_their_schema_only_once():
+    require("postgresql")
+
+    def count_lookups(models):
+        with CaptureQueriesContext(connection) as queries:
+            assert not list(check_indexes_and_triggers(connection, models))
+        return sum("regnamespace" in query["sql"] for query in queries)
+
+    assert count_lookups([Job, Schedule]) == count_lookups([Job]) > 0
