@@ -102,8 +102,7 @@ def test_replace_takes_the_new_share(shared):
 
 
 def test_dispatched_instance_loads_its_real_due_time(shared):
-    job, _ = shared.dispatch(1)
-    shared.dispatch(2)
+    (job, _), _ = Job.objects.dispatch_many([shared.spec(1), shared.spec(2)])
     due_at = row(job)["run_at"]
     sweep()
     assert job.run_at < job.due_at == due_at
