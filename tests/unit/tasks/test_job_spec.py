@@ -7,7 +7,7 @@ import enum
 import pytest
 from django.utils.translation import gettext_lazy
 
-from django_leasequeue import Dedup, JobSpec, Rate
+from django_leasequeue import Concurrency, Dedup, JobSpec, Rate
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.tasks.job_spec import prepare_job
 from django_leasequeue.tasks.origins import dispatched_by
@@ -15,6 +15,7 @@ from django_leasequeue.tasks.series import prepare_batch
 from tests import tasks
 from tests.models import Effect
 from tests.support.job_rows import temporary_task
+from tests.support.typed_values import OldAction, deploy
 from tests.tasks import add
 
 NAIVE = dt.datetime(2026, 1, 2, 3, 4, 5)  # noqa: DTZ001 - what a user may pass
@@ -320,3 +321,46 @@ def test_queue_rates_and_enum_options_do_not_split_a_series(settings):
     bound = add.using(queue=queue, priority=priority)
     [series] = prepare_batch([bound.spec(1, 2), bound.spec(3, 4)])[1]
     assert series.args == ["[1,2]", "[3,4]"]
+
+
+@pytest.mark.parametrize(
+    "task_options, options",
+    [
+        ({}, {}),
+        ({"redact": "note"}, {"group": "g", "concurrency": "k"}),
+        ({"concurrency": "k", "share": "s", "dedup": "d"}, {}),
+        ({}, {"concurrency": Concurrency("k"), "rate": Rate("r", 1, per=1)}),
+    ],
+)
+def test_names_and_constant_keys_do_not_split_a_series(task_options, options):
+    with deploy(OldAction | None, **task_options) as task:
+        bound = task.using(**options)
+        specs = [bound.spec(value) for value in (*OldAction, None)]
+        [series] = prepare_batch(specs)[1]
+        assert series.jobs() == list(map(prepare_job, specs))
+
+
+def test_every_job_of_a_batch_is_checked_for_placeholders():
+    bound = add.using(concurrency="search:{a}")
+    with pytest.raises(ValueError, match="not filled in"):
+        prepare_batch([bound.spec("{a}", 2), bound.spec("text", 2)])
+
+
+def test_keys_share_one_copy_of_a_record():
+    built = []
+
+    @dataclasses.dataclass
+    class Page:
+        def __post_init__(self):
+            built.append(self)
+
+    page = Page()
+    keys = {
+        "dedup": "{note}",
+        "concurrency": "{note}",
+        "rate": lambda value: Rate("r", 1, per=1),
+    }
+    with deploy(Page, **keys) as task:
+        prepare_job(task.spec(page))
+    # The others are the check that it survives being stored, and the copy for the keys.
+    assert len(built) == 3

@@ -33,6 +33,7 @@ from tests.support.job_rows import (
     table,
     temporary_task,
 )
+from tests.support.typed_values import OldAction, deploy
 from tests.tasks import add, record_effect
 
 pytestmark = pytest.mark.server
@@ -210,6 +211,14 @@ def test_series_is_stored_like_single_dispatches(options, settings):
         assert stored == single
     for name in ("args", "kwargs", "meta", "errors", "_state"):
         assert len({id(getattr(job, name)) for job in jobs}) == 3, name
+
+
+def test_series_stores_the_names_of_each_job():
+    with deploy(OldAction | None) as task:
+        specs = [task.spec(value) for value in (None, *OldAction, None)]
+        for spec, (job, _) in zip(specs, dispatch_many(specs), strict=True):
+            expected = task.dispatch(*spec.args).job.trace_context
+            assert job.trace_context == row(job)["trace_context"] == expected
 
 
 @pytest.mark.parametrize("option", ["expires", "after_group", "after"])
