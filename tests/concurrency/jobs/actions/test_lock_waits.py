@@ -126,6 +126,10 @@ def test_running_job_is_asked_to_stop_before_the_wait(pauses):
 @needs_row_locks
 def test_locked_running_job_does_not_shield_the_others(monkeypatch):
     monkeypatch.setattr(batching, "RETRY_SECONDS", 0.01)
+    if connection.vendor == "mysql":
+        # Only the session's lock timeout ends the wait, by default after 50 seconds.
+        with connection.cursor() as cursor:
+            cursor.execute("SET SESSION innodb_lock_wait_timeout = 1")
     held, free = JobFactory.create_batch(2, leased=True)
     with locked([held]):
         result = Job.objects.all().cancel(terminate=True)
