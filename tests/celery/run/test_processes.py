@@ -5,6 +5,7 @@ import logging.config
 import os
 import re
 import signal
+from math import inf
 from unittest import mock
 
 import pytest
@@ -157,7 +158,7 @@ def test_only_a_child_with_several_threads_is_replaced_early(request, cause, thr
     request.addfinalizer(supervisor._selector.close)
     supervisor._heartbeat = mock.Mock()
     child = mock.Mock(
-        slot_number=1, stop_requested=False, exit_deadline=None, started_at=0
+        slot_number=1, stop_requested=False, exit_deadline=inf, started_at=0
     )
     slot = supervisor._child_pool.get_slot(child)
     slot.child = child
