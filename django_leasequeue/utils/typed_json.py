@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo, available_timezones
@@ -150,6 +150,7 @@ def parse_scalar(cls: type, text: str) -> Any:
 _NAME_PATTERN = r"[A-Za-z_][A-Za-z0-9_.]*+"
 
 
+@lru_cache(maxsize=1024)
 def is_valid_type_name(name: str) -> bool:
     """Return whether an AnnotatedValue with this name would be loaded as one."""
     return name not in _SCALAR_TYPES_BY_NAME and bool(re.fullmatch(_NAME_PATTERN, name))

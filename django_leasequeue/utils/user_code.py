@@ -4,11 +4,14 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, cast
 
 from django.apps import apps
 from django.apps.registry import Apps
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 if sys.version_info >= (3, 14):
     # Python 3.14 evaluates annotations on first access, which fails for names imported
@@ -34,6 +37,11 @@ else:
     get_signature = inspect.signature
     format_signature = str
     get_class_annotations = inspect.get_annotations
+
+
+def cache_by_class(function: F) -> F:
+    """Cache a function of classes. Type checkers reject a class for a bare lru_cache()."""
+    return cast(F, lru_cache(maxsize=1024)(function))
 
 
 def get_positional_parameter_names(signature: inspect.Signature) -> list[str]:

@@ -18,12 +18,13 @@ from django_leasequeue.tasks.values.choices import (
     iter_nested_choices,
 )
 from django_leasequeue.tasks.values.conversion import (
+    Classes,
     Converter,
+    Place,
     Preparer,
     UnexpectedValueError,
     convert_value,
     find_class,
-    get_classes,
     is_row_or_record_class,
     mark_argument,
     prepare_argument,
@@ -50,7 +51,7 @@ class TaskAnnotations:
     ) -> None:
         self._function, self._signature = function, signature
         self._namespace = get_namespace(function)
-        self._choices_by_name: dict[str, list[Choice]] = {}
+        self._places_by_name: dict[str, Place] = {}
         self._models_by_name: dict[str, type[Model] | None] = {}
         self._positional_names = user_code.get_positional_parameter_names(signature)
         self._keyword_names = {
@@ -76,7 +77,7 @@ class TaskAnnotations:
         `on_marked` is called with the stored form and class of each enum member and tuple.
         """
 
-        def mark(value: Any, classes: list[type]) -> Any:
+        def mark(value: Any, classes: Classes) -> Any:
             marked = mark_argument(value, classes)
             is_marked = type(marked) is AnnotatedValue and marked.is_checked
             if is_marked and issubclass(type(value), (Enum, tuple)):
@@ -97,7 +98,7 @@ class TaskAnnotations:
     def rebuild_value(self, name: str, value: Any) -> Any:
         """Rebuild the AnnotatedValues of one argument, or of the result if `name` is "return"."""
         if name == "return" or name in self._signature.parameters:
-            return convert_value(value, self._get_choices(name), rebuild_marked_value)
+            return convert_value(value, self._get_place(name), rebuild_marked_value)
         # The argument is one of those that **kwargs collects.
         return self.rebuild_arguments([], {name: value})[1][name]
 
@@ -109,10 +110,10 @@ class TaskAnnotations:
     ) -> tuple[list[Any], dict[str, Any]]:
         """Replace each AnnotatedValue that the annotations name with `function(value, cls)`."""
 
-        def prepare(value: Any, choices: list[Choice]) -> Any:
+        def prepare(value: Any, place: Place) -> Any:
             if type(value) is not AnnotatedValue:
                 return value
-            cls = find_class(value.type_name, get_classes(choices))
+            cls = find_class(value.type_name, place.classes)
             return value if cls is None else function(value, cls)
 
         return self._convert_arguments(args, kwargs, lambda value, _: value, prepare)
@@ -135,19 +136,18 @@ class TaskAnnotations:
     def get_model(self, name: str) -> type[Model] | None:
         """Return the model whose primary key identifies any row given for a parameter."""
         if name not in self._models_by_name:
-            classes = get_classes(self._get_choices(name))
-            self._models_by_name[name] = get_common_model(classes)
+            self._models_by_name[name] = get_common_model(self._get_place(name).classes)
         return self._models_by_name[name]
 
     def mark_result(self, value: Any) -> Any:
         """Replace the dataclasses and plain enum members of a result with AnnotatedValues."""
-        return convert_value(value, self._get_choices("return"), mark_result_item)
+        return convert_value(value, self._get_place("return"), mark_result_item)
 
     def rebuild_result(self, value: Any) -> Any:
         """Return a stored result with the classes and keys of the return annotation."""
-        choices = self._get_choices("return")
+        place = self._get_place("return")
         try:
-            return convert_value(value, choices, rebuild_result_item, rebuild_keys)
+            return convert_value(value, place, rebuild_result_item, rebuild_keys)
         except TypeError:
             return value  # A dataclass has changed, but the result must stay readable.
 
@@ -167,9 +167,10 @@ class TaskAnnotations:
         prepare: Preparer | None = None,
     ) -> tuple[list[Any], dict[str, Any]]:
         def convert(name: str | None, value: Any) -> Any:
-            choices = self._get_choices(name) if name else []
+            if name is None:
+                return value
             try:
-                return convert_value(value, choices, converter, prepare)
+                return convert_value(value, self._get_place(name), converter, prepare)
             except UnexpectedValueError as error:
                 raise TypeError(f"Argument {name!r} {error}") from None
 
@@ -191,8 +192,8 @@ class TaskAnnotations:
         except Exception:
             return self._signature
 
-    def _get_choices(self, name: str) -> list[Choice]:
-        if name not in self._choices_by_name:
+    def _get_place(self, name: str) -> Place:
+        if name not in self._places_by_name:
             signature = self._evaluated_signature
             annotation = (
                 signature.return_annotation
@@ -202,13 +203,13 @@ class TaskAnnotations:
             choices = list(iter_choices(annotation, self._namespace))
             # Without choices, the value isn't traversed at all.
             is_needed = any(map(_needs_conversion, iter_nested_choices(choices)))
-            self._choices_by_name[name] = choices if is_needed else []
-        return self._choices_by_name[name]
+            self._places_by_name[name] = Place(choices if is_needed else [])
+        return self._places_by_name[name]
 
     def _iter_classes(self, *names: str) -> Iterator[type]:
         """Yield the classes that these annotations name, at any depth."""
         for name in names:
-            for choice in iter_nested_choices(self._get_choices(name)):
+            for choice in iter_nested_choices(self._get_place(name).choices):
                 yield choice.cls
 
 

@@ -71,27 +71,33 @@ def iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[Choice]
         yield ANYTHING
 
 
-def build_item_lookup(choices: list[Choice]) -> Callable[[Any], list[Choice]]:
-    """Return a function that gives the alternatives for the item with an index or dict key."""
-    found: dict[Any, list[Choice]] = {}
+def build_item_lookup(
+    choices: list[Choice], build: Callable[[list[Choice]], Any] = list
+) -> Callable[[Any], Any]:
+    """Return a function that gives `build(alternatives)` for the item with an index or dict key."""
+
+    # The cache is bounded, since a TypedDict may be given any key.
+    @lru_cache(maxsize=256)
+    def look_up(key: Any) -> Any:
+        found: list[Choice] = []
+        for choice in choices:
+            # With a recursive alias, duplicates would multiply at each level.
+            found += [
+                item for item in _iter_item_choices(choice, key) if item not in found
+            ]
+        return build(found)
+
+    if any(map(_has_distinct_items, choices)):
+        return look_up
     # The items of a long list or dict usually all have the same annotation.
-    is_uniform = not any(
-        cls is tuple or _get_field_annotations(cls) is not None for cls, *_ in choices
-    )
+    return lambda key: look_up(0 if type(key) is int else "")
 
-    def get_item_choices(key: Any) -> list[Choice]:
-        if (kind := type(key) if is_uniform else key) not in found:
-            found[kind] = item_choices = []
-            for choice in choices:
-                # With a recursive alias, duplicates would multiply at each level.
-                item_choices += [
-                    item
-                    for item in _iter_item_choices(choice, key)
-                    if item not in item_choices
-                ]
-        return found[kind]
 
-    return get_item_choices
+def _has_distinct_items(choice: Choice) -> bool:
+    """Return whether an item's annotation depends on its index or key."""
+    if choice.cls is tuple:
+        return bool(choice.arguments) and choice.arguments[-1] is not Ellipsis
+    return _get_field_annotations(choice.cls) is not None
 
 
 def _iter_item_choices(choice: Choice, key: Any) -> Iterator[Choice]:

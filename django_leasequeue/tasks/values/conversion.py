@@ -10,6 +10,7 @@ as that. See also names.py, rows.py and records.py.
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from types import NoneType
 from typing import Any, TypeVar
 
@@ -29,14 +30,16 @@ from django_leasequeue.tasks.values.rows import mark_row, read_row
 from django_leasequeue.tasks.values.serialization import is_str_or_int_enum
 from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue.utils.user_code import cache_by_class
 
 T = TypeVar("T")
 # The types of enum values that are stored. A member with any other value is stored by name.
 _ENUM_VALUE_TYPES = (NoneType, bool, int, float, str, *typed_json.SCALAR_CLASSES)
+Classes = tuple[type, ...]
 # Takes a value whose items are already converted, and the classes that its annotation names.
-Converter = Callable[[Any, list[type]], Any]
-# Takes a value before its items are converted, and the alternatives of its annotation.
-Preparer = Callable[[Any, list[Choice]], Any]
+Converter = Callable[[Any, Classes], Any]
+# Takes a value before its items are converted, and its place in the annotation.
+Preparer = Callable[[Any, "Place"], Any]
 
 
 class UnexpectedValueError(TypeError):
@@ -55,10 +58,10 @@ def mark_without_annotations(value: Any, depth: int = 0) -> Any:
             f"The arguments are circular, or nested deeper than {MAX_NESTING_DEPTH} levels."
         )
     marked = map_items(
-        expand_record(value, [type(value)]),
+        expand_record(value, (type(value),)),
         lambda _, item: mark_without_annotations(item, depth + 1),
     )
-    return mark_value(marked, [type(marked), Model])
+    return mark_value(marked, (type(marked), Model))
 
 
 def find_annotated_value(value: Any) -> AnnotatedValue | None:
@@ -98,50 +101,85 @@ def map_items(value: Any, function: Callable[[Any, Any], Any]) -> Any:
     return value
 
 
+class Place:
+    """A place in an annotation, which remembers the places of its items.
+
+    `known` lists the places of the whole annotation. Equal ones are shared, since a
+    recursive annotation would otherwise have a place for each path.
+    """
+
+    def __init__(
+        self,
+        choices: list[Choice],
+        in_record: bool = False,
+        known: "list[Place] | None" = None,
+    ) -> None:
+        self.choices, self.in_record = choices, in_record
+        # A record is built before any row is fetched.
+        self.allowed = [
+            each for each in choices if not (in_record and issubclass(each.cls, Model))
+        ]
+        self.classes = tuple(dict.fromkeys(each.cls for each in self.allowed))
+        self._known = [self] if known is None else known
+        self._lookups: dict[object, Callable[[Any], Place]] = {}
+
+    def get_item_lookup(self, container: Any) -> Callable[[Any], "Place"]:
+        """Return a function that gives the place of a container's item by its index or key."""
+        is_dict = type(container) is dict
+        is_record = type(container) is AnnotatedValue and type(container.value) is dict
+        kind = find_class(container.type_name, self.classes) if is_record else is_dict
+        if kind not in self._lookups:
+            choices = self.allowed
+            if is_record:
+                choices = [each for each in choices if each.cls is kind]
+            elif is_dict:
+                choices = [each for each in choices if not is_record_class(each.cls)]
+            build = partial(self._get_place, in_record=self.in_record or is_record)
+            self._lookups[kind] = build_item_lookup(choices, build)
+        return self._lookups[kind]
+
+    def _get_place(self, choices: list[Choice], in_record: bool) -> "Place":
+        for place in self._known:
+            if (place.choices, place.in_record) == (choices, in_record):
+                return place
+        self._known.append(place := Place(choices, in_record, self._known))
+        return place
+
+
 def convert_value(
     root: Any,
-    root_choices: list[Choice],
+    root_place: Place,
     converter: Converter,
     prepare: Preparer | None = None,
 ) -> Any:
     """Apply the converter to a value and its items, as deep as the annotation describes them."""
     # A container that is repeated at each level would take exponential time. Each entry
     # keeps its container alive, so that the id isn't reused.
-    converted: dict[int, tuple[Any, tuple[list[Choice], bool], Any]] = {}
+    converted: dict[int, tuple[Any, Place, Any]] = {}
 
-    def convert(value: Any, choices: list[Choice], depth: int, in_record: bool) -> Any:
+    def convert(value: Any, place: Place, depth: int) -> Any:
         # A recursive annotation describes a circular value to any depth.
-        if not choices or depth > MAX_NESTING_DEPTH:
+        if not place.choices or depth > MAX_NESTING_DEPTH:
             return value
-        place = choices, in_record
-        if (entry := converted.get(id(value))) and entry[1] == place:
+        if (entry := converted.get(id(value))) and entry[1] is place:
             return entry[2]
-        if in_record:
-            # A record is built before any row is fetched.
-            if issubclass(type(value), Model):
-                raise TypeError(
-                    f"A dataclass can't hold a row, such as this {type(value).__name__}. "
-                    "Give it the primary key, or pass the row as an argument of its own."
-                )
-            choices = [each for each in choices if not issubclass(each.cls, Model)]
-        classes = get_classes(choices)
-        prepared = prepare(value, choices) if prepare else value
-        if type(prepared) is AnnotatedValue and type(prepared.value) is dict:
-            cls = find_class(prepared.type_name, classes)
-            choices, in_record = [each for each in choices if each.cls is cls], True
-        elif type(prepared) is dict:
-            choices = [each for each in choices if not is_record_class(each.cls)]
+        if place.in_record and issubclass(type(value), Model):
+            raise TypeError(
+                f"A dataclass can't hold a row, such as this {type(value).__name__}. "
+                "Give it the primary key, or pass the row as an argument of its own."
+            )
+        prepared = prepare(value, place) if prepare else value
         if not _has_items(prepared):
-            return converter(prepared, classes)
-        lookup = build_item_lookup(choices)
+            return converter(prepared, place.classes)
+        lookup = place.get_item_lookup(prepared)
         items = map_items(
-            prepared, lambda key, item: convert(item, lookup(key), depth + 1, in_record)
+            prepared, lambda key, item: convert(item, lookup(key), depth + 1)
         )
-        result = converter(items, classes)
+        result = converter(items, place.classes)
         converted[id(value)] = value, place, result
         return result
 
-    return convert(root, root_choices, 0, False)
+    return convert(root, root_place, 0)
 
 
 def _has_items(value: Any) -> bool:
@@ -149,12 +187,7 @@ def _has_items(value: Any) -> bool:
     return issubclass(type(inner), (list, dict, tuple))
 
 
-def get_classes(choices: list[Choice]) -> list[type]:
-    """Return the classes of these alternatives, without duplicates."""
-    return list(dict.fromkeys(choice.cls for choice in choices))
-
-
-def expand_record(value: Any, classes: list[type]) -> Any:
+def expand_record(value: Any, classes: Classes) -> Any:
     """Replace a record of one of the classes with its fields, which have yet to be marked."""
     cls = type(value)
     if is_record_class(cls) and find_class(name := get_type_name(cls), classes) is cls:
@@ -162,14 +195,14 @@ def expand_record(value: Any, classes: list[type]) -> Any:
     return value
 
 
-def prepare_argument(value: Any, choices: list[Choice]) -> Any:
+def prepare_argument(value: Any, place: Place) -> Any:
     """Expand a record for mark_argument(). Rebuild a stored value first, to validate it."""
     if type(value) is AnnotatedValue:
-        value = convert_value(value, choices, rebuild_marked_value)
-    return expand_record(value, get_classes(choices))
+        value = convert_value(value, place, rebuild_marked_value)
+    return expand_record(value, place.classes)
 
 
-def mark_value(value: Any, classes: list[type]) -> Any:
+def mark_value(value: Any, classes: Classes) -> Any:
     """Return the stored form of a tuple, enum member or row of the classes, or the value."""
     value_type = type(value)
     is_tuple = is_tuple_class(value_type)
@@ -185,13 +218,12 @@ def mark_value(value: Any, classes: list[type]) -> Any:
     return AnnotatedValue(name, stored, is_checked=True)
 
 
-def mark_argument(value: Any, classes: list[type]) -> Any:
+def mark_argument(value: Any, classes: Classes) -> Any:
     """Mark a value, and reject one that takes the place of a row or an enum member."""
     marked = mark_value(value, classes)
-    models = [cls for cls in classes if cls is not NoneType]
-    expects_row = models and all(issubclass(cls, Model) for cls in models)
-    is_accepted = marked is None or type(marked) is AnnotatedValue
-    if expects_row and not is_accepted:
+    if marked is None or type(marked) is AnnotatedValue:
+        return marked
+    if models := _get_required_models(classes):
         # __class__ sees through the lazy request.user.
         raise UnexpectedValueError(
             f"has a value of type {value.__class__.__name__} where its annotation expects "
@@ -204,7 +236,14 @@ def mark_argument(value: Any, classes: list[type]) -> Any:
     return marked
 
 
-def rebuild_marked_value(value: Any, classes: list[type]) -> Any:
+@cache_by_class
+def _get_required_models(classes: Classes) -> Classes:
+    """Return the models of an annotation that allows only rows and None, otherwise ()."""
+    models = tuple(cls for cls in classes if cls is not NoneType)
+    return models if all(issubclass(cls, Model) for cls in models) else ()
+
+
+def rebuild_marked_value(value: Any, classes: Classes) -> Any:
     """Return the real value for an AnnotatedValue of one of the classes, or the value."""
     if type(value) is not AnnotatedValue:
         return value
@@ -244,6 +283,7 @@ def is_row_or_record_class(cls: type) -> bool:
     return issubclass(cls, Model) or is_record_class(cls)
 
 
+@cache_by_class
 def get_type_name(cls: type) -> str:
     """Return the name under which the values of a class are stored."""
     # The module is left out, so that a class can be moved while its jobs are pending.
@@ -251,7 +291,8 @@ def get_type_name(cls: type) -> str:
     return cls.__qualname__.partition("[")[0].rpartition("<locals>.")[2]
 
 
-def find_class(name: str, classes: list[type]) -> type | None:
+@cache_by_class
+def find_class(name: str, classes: Classes) -> type | None:
     """Return the only tuple, enum or record class with this name, or None."""
     matches = [
         cls

@@ -27,6 +27,7 @@ from django_leasequeue.utils.typed_json import (
     format_scalar,
     get_zone_names,
 )
+from django_leasequeue.utils.user_code import cache_by_class
 
 # Lists the fields of a Pydantic model that weren't set explicitly. Their values are stored
 # too, since a default can change, but `exclude_unset` must still leave them out.
@@ -40,6 +41,7 @@ RESERVED_KEYS = (_UNSET_KEY, _ZONES_KEY)
 _OTHER_CLASSES = (AnnotatedValue, RowReference, Model, Enum, dict, list, tuple, str)
 
 
+@cache_by_class
 def is_record_class(cls: type) -> bool:
     """Return whether the class is a dataclass or a Pydantic model."""
     is_record = dataclasses.is_dataclass(cls) or is_pydantic_model(cls)

@@ -1,8 +1,8 @@
 """Convert a result to and from its stored form, by the return annotation.
 
 Results are stored with tuples as lists and members of str and int enums as their values,
-so that a process which can't import the task still reads plain values. They are rebuilt
-from the return annotation alone, and so are the keys of their dicts.
+which is what `job.result` holds. They are rebuilt from the return annotation alone, and so
+are the keys of their dicts.
 A dataclass is stored in the same form as an argument.
 """
 
@@ -19,6 +19,8 @@ from django_leasequeue.tasks.values.choices import (
     is_tuple_class,
 )
 from django_leasequeue.tasks.values.conversion import (
+    Classes,
+    Place,
     build_value,
     convert_value,
     mark_argument,
@@ -32,18 +34,18 @@ from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.typed_json import AnnotatedValue
 
 
-def mark_result_item(value: Any, classes: list[type]) -> Any:
+def mark_result_item(value: Any, classes: Classes) -> Any:
     """Mark a dataclass, or a member of an enum that JSON has no form for."""
     if issubclass(type(value), Enum) and not isinstance(value, str | int):
         return mark_value(value, classes)
     # A Pydantic model is converted to a dict, whatever the annotation says.
     if is_dataclass(type(value)) and is_record_class(type(value)):
-        choices = [*map(Choice, classes)]
-        return convert_value(value, choices, mark_argument, prepare_argument)
+        place = Place([*map(Choice, classes)])
+        return convert_value(value, place, mark_argument, prepare_argument)
     return value
 
 
-def rebuild_result_item(value: Any, classes: list[type]) -> Any:
+def rebuild_result_item(value: Any, classes: Classes) -> Any:
     """Return the real value for a marked value, or for a list or scalar that fits one class."""
     if type(value) is AnnotatedValue:
         return rebuild_marked_value(value, classes)
@@ -61,11 +63,11 @@ def rebuild_result_item(value: Any, classes: list[type]) -> Any:
     return candidates[0] if len(candidates) == 1 else value
 
 
-def rebuild_keys(stored: Any, choices: list[Choice]) -> Any:
+def rebuild_keys(stored: Any, place: Place) -> Any:
     """Give the keys of a result's dict the types that the annotation names."""
     if type(stored) is not dict:
         return stored
-    classes = {cls for choice in choices for cls in get_key_classes(choice)}
+    classes = {cls for choice in place.allowed for cls in get_key_classes(choice)}
     # With `dict[int | str, int]`, a string may be what the task returned.
     if any(cls in str.__mro__ for cls in classes):
         return stored

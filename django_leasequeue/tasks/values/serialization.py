@@ -41,6 +41,7 @@ from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.read_only import PLAIN_TYPES
 from django_leasequeue.utils.storable_text import find_unstorable_character
 from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue.utils.user_code import cache_by_class
 
 # Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
 # their size checked first, because a list that repeats one long string is small in
@@ -272,10 +273,10 @@ def _convert_library_value(value: Any, library_class: str | None) -> Any:
     return value
 
 
+@cache_by_class
 def is_pydantic_model(cls: type) -> bool:
     """Return whether the class is a Pydantic model."""
-    # The attribute rules out most classes quickly.
-    return hasattr(cls, "model_dump") and _find_library_class(cls) == _PYDANTIC_MODEL
+    return _find_library_class(cls) == _PYDANTIC_MODEL
 
 
 def _find_library_class(value_type: type) -> str | None:
@@ -626,6 +627,7 @@ _SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
 # Hints for error messages about unsupported types
 
 
+@cache_by_class
 def get_conversion_hint(value_type: type) -> str:
     """Return a hint, such as "use str(value)", on what to pass instead of this type."""
     if library_class := _find_library_class(value_type):
