@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from datetime import datetime
+from functools import cache
 from typing import TYPE_CHECKING, cast
 
 from django.apps import apps
@@ -69,6 +70,8 @@ def has_open_steps_expression() -> Exists:
     )
 
 
+# An admin page asks for this expression many times, and a query resolves only a copy of it.
+@cache
 def current_wait_expression(column: str = "name") -> Case:
     """Return an expression for a column of the sleep or wait that delays a job, or NULL."""
     now = db.DatabaseNow()
