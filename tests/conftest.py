@@ -48,9 +48,8 @@ DB_MARKS_BY_DIRECTORY = {
     "browser": pytest.mark.django_db(transaction=True),
 }
 # The tests of real workers in these directories are repeated with PRELOAD. A repetition
-# is a slow test, except in the listed files.
+# is a slow test, unless the test is marked `preloaded`.
 PRELOADED_DIRECTORIES = {"crash", "celery"}
-PRELOADED_BY_DEFAULT = {"crash/test_half_open.py", "crash/test_sigkill.py"}
 SLOW_TIMEOUT_SECONDS = 900
 
 
@@ -61,7 +60,8 @@ def pytest_generate_tests(metafunc):
         and path.parts[0] in PRELOADED_DIRECTORIES
         and not hasattr(metafunc.module, "preload")
     ):
-        marks = [] if path.as_posix() in PRELOADED_BY_DEFAULT else [pytest.mark.slow]
+        is_preloaded = metafunc.definition.get_closest_marker("preloaded")
+        marks = [] if is_preloaded else [pytest.mark.slow]
         default = pytest.param(False, id=pytest.HIDDEN_PARAM)
         metafunc.parametrize(
             "preload", [default, pytest.param(True, id="preload", marks=marks)]
