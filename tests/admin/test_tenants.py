@@ -225,3 +225,11 @@ def test_queues_and_workers_have_own_permissions_and_show_no_jobs(client, user, 
     for url in (QUEUES, f"{QUEUES}default/change/"):
         html = page(client, url)
         assert "state=ready" not in html and "/dashboard/" not in html
+
+
+def test_summary_permission_is_computed_once_for_each_request(client, user):
+    target = "django_leasequeue.admin.jobs.job_admin.has_filters"
+    with mock.patch(target, return_value=False) as has_filters:
+        page(client, f"{JOBS}limits/")
+        assert has_filters.call_count == 1
+    page(client, f"{JOBS}limits/", status=403)

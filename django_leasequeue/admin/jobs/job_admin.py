@@ -337,7 +337,11 @@ class JobAdmin(
         That includes the dashboard, errors, tasks, limits, groups, workflows and related jobs.
         By default, the user may unless get_queryset() has a filter.
         """
-        return not has_filters(self.get_queryset(request))
+        # A page asks about ten times, and the queryset's annotations are slow to build.
+        answers = vars(request).setdefault("_leasequeue_summary_permissions", {})
+        if self not in answers:
+            answers[self] = not has_filters(self.get_queryset(request))
+        return answers[self]
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
         """Return the permissions, with "summary" for the links of app_index.html."""
