@@ -209,7 +209,7 @@ class _Reader:
 
     def __init__(self, using: str, search: _Search) -> None:
         self.search = search
-        self.jobs = Job.objects.using(using).order_by()
+        self.jobs: QuerySet[Job] = Job.objects.using(using).order_by()
         self.now = db.database_now(using)
         self.is_complete = True
         self.found: dict[tuple[str, float | None], LimitUsage] = {}
@@ -324,7 +324,7 @@ class _Reader:
         )
         self.is_complete &= counts["read"] <= MAX_ROWS_TO_READ
         # The slice ends the scan at the last match, however many jobs wait behind it.
-        return jobs.filter(condition)[: counts["matching"]]
+        return jobs.filter(condition)[: int(counts["matching"])]
 
     def _count_running_jobs(self) -> None:
         jobs = scan_running_jobs(self.jobs, processing_until__gt=db.DatabaseNow())
