@@ -107,7 +107,6 @@ def test_briefly_stopped_child_keeps_its_job(worker_process, announcement):
     assert process.wait() == 0
 
 
-@pytest.mark.server
 def test_leases_of_stopped_child_are_not_renewed(worker_process, announcement):
     """Another worker runs the job when its lease expires, although the supervisor is healthy."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job

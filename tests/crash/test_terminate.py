@@ -57,8 +57,11 @@ def get_release_reasons(job):
     ]
 
 
-@pytest.mark.server
-@pytest.mark.parametrize("mode", [[], ["--preload"]], ids=["spawned", "forked"])
+@pytest.mark.parametrize(
+    "mode",
+    [pytest.param([], marks=pytest.mark.server), ["--preload"]],
+    ids=["spawned", "forked"],
+)
 def test_every_kind_of_runaway_ends_and_the_worker_goes_on(worker, announcement, mode):
     runaways = [
         runaway_tasks.loop,
@@ -90,7 +93,6 @@ def test_every_kind_of_runaway_ends_and_the_worker_goes_on(worker, announcement,
     assert "They will start over" not in process.output
 
 
-@pytest.mark.server
 def test_process_stays_for_a_neighbour_and_its_callback(
     worker, announcement, neighbour
 ):
