@@ -120,7 +120,7 @@ class Place:
             each for each in choices if not (in_record and issubclass(each.cls, Model))
         ]
         self.classes = tuple(dict.fromkeys(each.cls for each in self.allowed))
-        self._known = [self] if known is None else known
+        self._known: list[Place] = [self] if known is None else known
         self._lookups: dict[object, Callable[[Any], Place]] = {}
 
     def get_item_lookup(self, container: Any) -> Callable[[Any], "Place"]:
