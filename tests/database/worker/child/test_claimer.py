@@ -117,7 +117,7 @@ def test_drain_announces_every_claim(leases):
 def test_expired_leases_are_checked_periodically(
     leases, settings, monkeypatch, lease, every
 ):
-    """An ordinary poll is one query. The first also checks for stuck jobs and slots."""
+    """An ordinary poll is one query. The first also checks for missed wake-ups."""
     settings.LEASEQUEUE = {"LEASE": lease, "SAFETY_BUFFER": 1}
     now = clock.now()
     monkeypatch.setattr("django_leasequeue.worker.child.claimer.clock.now", lambda: now)
@@ -128,7 +128,7 @@ def test_expired_leases_are_checked_periodically(
         with capture_statements() as seen:
             claimer.claim(1)
         sent.append(len(seen))
-    assert sent == [5, 1, 1, 2]
+    assert sent == [4, 1, 1, 2]
 
 
 def test_drain_checks_expired_leases_before_finding_nothing(leases):
