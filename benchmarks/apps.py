@@ -1,6 +1,7 @@
 """The `benchmarks` app, which turns an optimization off for `benchmarks.optimizations`."""
 
 import os
+from pkgutil import resolve_name
 
 from django.apps import AppConfig
 
@@ -9,8 +10,11 @@ class BenchmarksConfig(AppConfig):
     name = "benchmarks"
 
     def ready(self) -> None:
-        if function := os.environ.get("BENCHMARK_WITHOUT"):
+        """Empty the functions and lists that BENCHMARK_WITHOUT names, separated by commas."""
+        for name in filter(None, os.environ.get("BENCHMARK_WITHOUT", "").split(",")):
             # A module-level import would add to the memory that other benchmarks measure.
             from unittest import mock
 
-            mock.patch(f"django_leasequeue.{function}", lambda *args: None).start()
+            path = f"django_leasequeue.{name}"
+            is_list = isinstance(resolve_name(path), list)
+            mock.patch(path, [] if is_list else lambda *args: None).start()

@@ -1,5 +1,6 @@
 """Django settings for the benchmark processes, read from environment variables.
 
+BENCHMARK_CACHE     the URL of a Redis server for the default cache
 BENCHMARK_DATABASE  JSON: a DATABASES entry, created by `benchmarks.harness.database`
 BENCHMARK_DIRECT    JSON: the same database without the proxy, for the chaos tasks
 BENCHMARK_SETTINGS  JSON: the LEASEQUEUE setting
@@ -12,6 +13,13 @@ DATABASES = {"default": json.loads(os.environ["BENCHMARK_DATABASE"])}
 DATABASES["direct"] = json.loads(
     os.environ.get("BENCHMARK_DIRECT", os.environ["BENCHMARK_DATABASE"])
 )
+if url := os.environ.get("BENCHMARK_CACHE"):
+    CACHES = {
+        "default": {
+            "BACKEND": "django.core.cache.backends.redis.RedisCache",
+            "LOCATION": url,
+        }
+    }
 LEASEQUEUE = json.loads(os.environ.get("BENCHMARK_SETTINGS", "{}"))
 INSTALLED_APPS = ["django_leasequeue", "benchmarks"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

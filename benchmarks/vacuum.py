@@ -6,7 +6,6 @@ start. The buffers of a poll before and after the VACUUM, and of the VACUUM, are
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from uuid import uuid4
 
 from benchmarks.harness.database import django_database
 from benchmarks.harness.program import create_parser, run_program
@@ -30,7 +29,7 @@ def main() -> int:
 
 def measure(kept: int) -> None:
     """Print a table row for each scale factor."""
-    from benchmarks.harness.rows import insert_jobs
+    from benchmarks.harness.rows import insert_and_finish_jobs, insert_jobs
     from benchmarks.harness.state import fetch
     from django_leasequeue import db
     from django_leasequeue.models import Job
@@ -55,16 +54,7 @@ def measure(kept: int) -> None:
         fetch("VACUUM (ANALYZE, INDEX_CLEANUP ON) leasequeue_job")
         # The claim and the outcome each leave a dead row.
         count = max(1, int(kept * factor / 2))
-        insert_jobs(count)
-        Job.objects.filter(status="pending").update(
-            status="running", processing_token=uuid4(), processing_until=now
-        )
-        Job.objects.filter(status="running").update(
-            status="succeeded",
-            processing_token=None,
-            processing_until=None,
-            finished_at=now,
-        )
+        insert_and_finish_jobs(count)
         before = count_poll_buffers()
         vacuum = count_buffers(lambda: fetch("VACUUM leasequeue_job")) / count
         print(f"| {factor} | {before} | {count_poll_buffers()} | {vacuum:.1f} |")

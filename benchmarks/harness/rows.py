@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 from typing import Any
+from uuid import uuid4
 
 from django.db import connection
 
@@ -48,3 +49,18 @@ def insert_jobs(count: int, **values: Any) -> None:
                 f"WHERE sample.id = {sample.pk} ORDER BY n"
             )
     sample.delete()
+
+
+def insert_and_finish_jobs(count: int) -> None:
+    """Insert `count` jobs, and leave the two dead rows of each job's claim and outcome."""
+    now = datetime.now(UTC)
+    insert_jobs(count)
+    Job.objects.filter(status="pending").update(
+        status="running", processing_token=uuid4(), processing_until=now
+    )
+    Job.objects.filter(status="running").update(
+        status="succeeded",
+        processing_token=None,
+        processing_until=None,
+        finished_at=now,
+    )

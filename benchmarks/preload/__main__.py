@@ -12,21 +12,18 @@ worker is skipped unless the redis package and redis-server are installed.
 """
 
 import argparse
-import compileall
 import contextlib
-import os
 import sys
-import tempfile
 from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from benchmarks.harness import database
 from benchmarks.harness.program import create_parser, run_program
 from benchmarks.peers.redis import running_redis
 from benchmarks.peers.system import load_system
 from benchmarks.preload import project
-from benchmarks.preload.measures import PROCESSES, Setup
+from benchmarks.preload.measures import PROCESSES, Setup, preloading_setup
 
 PLAIN, PRELOAD = "runjobs", "runjobs --preload"
 CELERY, CELERY_ALONE = "Celery with beat", "Celery without beat"
@@ -43,11 +40,7 @@ def main() -> None:
     """Run the benchmark and print the tables."""
     options = parse_args()
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        project.generate_project(directory, options.modules)
-        # An installed package has bytecode, but a clone may have none.
-        for name in ("django_leasequeue", "benchmarks"):
-            compileall.compile_dir(database.ROOT / name, quiet=1)
+        directory = stack.enter_context(project.temporary_project(options.modules))
         seconds, size = project.measure_import(directory)
         setups = create_setups(stack, options.db, directory)
         samples = measure(setups, options)
@@ -59,23 +52,14 @@ def create_setups(
     stack: contextlib.ExitStack, kind: str, directory: Path
 ) -> dict[str, Setup]:
     """Start the servers, which `stack` stops, and return the setup of each worker."""
-    environment = {
-        "DJANGO_SETTINGS_MODULE": "benchmarks.preload.settings",
-        "PYTHONPATH": f"{database.ROOT}{os.pathsep}{directory}",
-        "BENCHMARK_BROKER": "leasequeue://",
-    }
-    db_settings, _ = stack.enter_context(
-        database.temporary_database_and_server(kind, **environment)
-    )
-    setups = {
-        PLAIN: Setup(db_settings, environment, []),
-        PRELOAD: Setup(db_settings, environment, ["--preload"]),
-    }
+    setup = stack.enter_context(preloading_setup(kind, directory))
+    setups = {PLAIN: replace(setup, flags=[]), PRELOAD: setup}
     if missing := load_system("celery").missing_install_commands():
         print(f"Celery is skipped: {', '.join(missing)}", file=sys.stderr)
     else:
         url = stack.enter_context(running_redis()).url
-        setups[CELERY] = Setup(db_settings, environment | {"BENCHMARK_BROKER": url})
+        environment = setup.environment | {"BENCHMARK_BROKER": url}
+        setups[CELERY] = Setup(setup.db_settings, environment)
     return setups
 
 

@@ -1,6 +1,7 @@
 """Measures the memory and the CPU time of one kind of worker."""
 
 import contextlib
+import os
 import sys
 import tempfile
 import time
@@ -85,6 +86,18 @@ class Setup:
             # Beat creates its file once it has loaded the project.
             beat.wait_for(lambda: any(state.iterdir()))
             yield [worker, beat]
+
+
+@contextlib.contextmanager
+def preloading_setup(kind: str, directory: Path) -> Iterator[Setup]:
+    """Start a database, and yield the setup of `runjobs --preload` for the project."""
+    environment = {
+        "DJANGO_SETTINGS_MODULE": "benchmarks.preload.settings",
+        "PYTHONPATH": f"{database.ROOT}{os.pathsep}{directory}",
+        "BENCHMARK_BROKER": "leasequeue://",
+    }
+    with database.temporary_database_and_server(kind, **environment) as started:
+        yield Setup(started[0], environment, ["--preload"])
 
 
 def _wait_until_idle(

@@ -1,9 +1,14 @@
 """Generates `large_project`, a Django app that is slow to import and fills memory."""
 
 import compileall
+import contextlib
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
+
+from benchmarks.harness.database import ROOT
 
 # These sizes give about a second of imports and 150 MB of objects.
 MODULES = 430
@@ -70,6 +75,17 @@ before = read()
 import large_project
 print(*(end - start for start, end in zip(before, read())))
 """
+
+
+@contextlib.contextmanager
+def temporary_project(modules: int) -> Iterator[Path]:
+    """Yield a temporary directory that holds the app."""
+    # An installed package has bytecode, but a clone may have none.
+    for name in ("django_leasequeue", "benchmarks"):
+        compileall.compile_dir(ROOT / name, quiet=1)
+    with tempfile.TemporaryDirectory() as name:
+        generate_project(Path(name), modules)
+        yield Path(name)
 
 
 def generate_project(directory: Path, modules: int) -> None:

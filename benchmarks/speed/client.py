@@ -1,7 +1,7 @@
 """Process that inserts jobs and times it: `python -m benchmarks.speed.client MEASURE COUNT`.
 
 Warms up, inserts the jobs and prints the elapsed seconds. For `latency` it prints the
-time at which each call returned instead.
+time at which each call returned instead. `dispatch_many:TASK` names a task other than `noop`.
 """
 
 import json
@@ -14,15 +14,15 @@ from benchmarks.harness import dispatching
 
 def run_measure(measure: str, count: int) -> object:
     """Dispatch `count` jobs and return the timing."""
-    from benchmarks.tasks import noop, real
+    from benchmarks import tasks
     from django_leasequeue.models import Job
 
     if measure == "latency":
-        return dispatching.dispatch_at_intervals(noop.dispatch, count)
+        return dispatching.dispatch_at_intervals(tasks.noop.dispatch, count)
     if measure == "dispatch_one":
-        dispatching.warm_up(noop.dispatch)
-        return dispatching.time_singly(noop.dispatch, count)
-    task = {"dispatch_many": noop, "dispatch_many_real": real}[measure]
+        dispatching.warm_up(tasks.noop.dispatch)
+        return dispatching.time_singly(tasks.noop.dispatch, count)
+    task = getattr(tasks, measure.partition(":")[2] or "noop")
     return dispatching.time_batches(
         lambda numbers: Job.objects.dispatch_many(map(task.spec, numbers)), count
     )

@@ -44,11 +44,11 @@ class SpeedBenchmark:
             "pick-up": self.measure_pick_up,
         }
 
-    def measure_real_jobs(self) -> Measurement:
+    def measure_real_jobs(self, task: str = "real") -> Measurement:
         """Measure the throughput of jobs that each update a row."""
         Row.objects.all().delete()
         Row.objects.bulk_create(Row(pk=number) for number in range(self._count))
-        measured = self.measure_drain("dispatch_many_real", scale=1)
+        measured = self.measure_drain(f"dispatch_many:{task}", scale=1)
         if Row.objects.exclude(changes=1).exists():
             raise AssertionError("A row was not changed exactly once.")
         return measured

@@ -5,6 +5,7 @@ Each measurement must produce a figure, and no job may run twice.
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from django.conf import settings
 from benchmarks.harness.database import temporary_database
 from benchmarks.harness.killable import Worker
 from benchmarks.job_cost.kinds import KINDS
-from benchmarks.optimizations import OPTIMIZATIONS
+from benchmarks.optimizations.paths import OPTIMIZATIONS
 from benchmarks.peers.system import load_system
 from tests.released import history
 from tests.released.releases import LATEST
@@ -74,10 +75,20 @@ def test_disk_space_benchmark():
 
 @pytest.mark.parametrize("name", OPTIMIZATIONS)
 def test_optimizations_benchmark(name):
-    if OPTIMIZATIONS[name].database != settings.DATABASE:
+    database = OPTIMIZATIONS[name].database
+    if "cache" in name:
+        pytest.importorskip("redis")
+        if not shutil.which("redis-server"):
+            pytest.skip("redis-server is not installed")
+        # Only SQLite's environment has the cache clients.
+        database = "sqlite"
+    if database != settings.DATABASE:
         pytest.skip("The optimization is measured on another database")
-    result = run_benchmark("optimizations", "--only", name, "--n=20", "--turns=1")
-    assert float(result.stdout.split("|")[4]) > 0
+    options = ["--only", name, "--db", database, "--n=20", "--turns=1"]
+    rows = run_benchmark("optimizations", *options).stdout
+    assert re.match(rf"\| {name} \| {database} \| [^|]+( \| -?[\d.]+){{3}} \|", rows), (
+        rows
+    )
 
 
 @pytest.mark.parametrize("is_beside_last_release", [False, True])

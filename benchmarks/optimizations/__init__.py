@@ -1,0 +1,1 @@
+"""Measures the gain of each optimization that has its own code path."""
