@@ -130,8 +130,8 @@ class ChangeDetectingSleep(IdleSleep):
 
     def _count_peers(self) -> None:
         """Count the live processes that serve the same queues and have a free thread."""
-        # Workers of earlier releases report no threads, and are left out. A count that is
-        # too low only causes more polls.
+        # A process that hasn't reported its threads yet is left out. A count that is too
+        # low only causes more polls.
         peers = (
             Worker.objects.using(self._database)
             .live()

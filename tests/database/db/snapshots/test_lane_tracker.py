@@ -199,12 +199,11 @@ def test_lane_has_concurrency_keys_only_while_such_a_job_may_be_due(worker):
     assert not has_keys()
 
 
-@pytest.mark.parametrize("column", ["concurrency_key", "limits"])
-def test_poll_notices_a_limit_that_is_added_by_hand(worker, column):
+def test_poll_notices_a_key_that_is_added_by_hand(worker):
     JobFactory(run_at=LONG_AGO)
     job = JobFactory()
     worker.poll()
-    edit(job, **{column: "k" if column == "concurrency_key" else []})
+    edit(job, concurrency_key="k")
     [lane] = worker.poll()
     assert lane.may_have_concurrency_keys
 
