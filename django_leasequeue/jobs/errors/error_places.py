@@ -32,12 +32,14 @@ _INSTALLED_RE = re.compile(r"^.*/(?:site|dist)-packages/")
 _STANDARD_LIBRARY_RE = re.compile(
     r"^<|/lib(?:64)?/(?:python|pypy)\d[\d.]*t?/|^[A-Za-z]:.*/Lib/"
 )
-# A file in a checkout of this package. A directory above the project may have its name too.
-_SUBPACKAGES = [
+_SUBPACKAGES = "|".join(
     m.name for m in iter_modules([str(Path(__file__).parents[2])]) if m.ispkg
-]
+)
+# Stored tracebacks also name the folders that the package had up to 0.6.0.
+_OLD_SUBPACKAGES = "concurrency|live_limits|private_api|queues|shares|steps|workflows"
+# A file in a checkout of this package. A directory above the project may have its name too.
 _OWN_FILE_RE = re.compile(
-    rf"/django_leasequeue/(?:(?:{'|'.join(_SUBPACKAGES)})/|\w+\.py$)"
+    rf"/django_leasequeue/(?:(?:{_SUBPACKAGES}|{_OLD_SUBPACKAGES})/|\w+\.py$)"
 )
 # Whether these have frames of their own depends on the version of Python.
 _COMPREHENSIONS = frozenset({"<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>"})

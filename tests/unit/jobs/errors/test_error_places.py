@@ -95,8 +95,11 @@ def test_task_that_is_named_after_a_library():
 
 
 @pytest.mark.parametrize("checkout", ["/src", "/home/ann/django_leasequeue", PACKAGES])
-def test_this_package_is_skipped_but_not_a_project_in_a_directory_of_its_name(checkout):
-    own = (f"{checkout}/django_leasequeue/jobs/wait.py", 1, "wait")
+@pytest.mark.parametrize("file", ["jobs/wait.py", "steps/run/runner.py"])
+def test_this_package_is_skipped_but_not_a_project_in_a_directory_of_its_name(
+    checkout, file
+):
+    own = (f"{checkout}/django_leasequeue/{file}", 1, "wait")
     task = ("/home/ann/django_leasequeue/site/shop/tasks.py", 7, "charge")
     # The traceback of a timeout begins at the task.
     for frames in ([own, task, own], [task, own], [task]):
