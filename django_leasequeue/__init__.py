@@ -1,10 +1,10 @@
 """A job queue that stores its jobs in a Django project's existing database."""
 
-from django_leasequeue.conf.dedup import Dedup
-from django_leasequeue.conf.limits import Concurrency, Rate
-from django_leasequeue.conf.share import Share
+from django_leasequeue.concurrency import Concurrency, Rate
+from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import Cancel, Discard, Retry, Snooze
 from django_leasequeue.jobs.workflows.after import chain
+from django_leasequeue.shares import Share
 from django_leasequeue.tasks.decorator import Task, task
 from django_leasequeue.tasks.job_spec import Group, JobSpec
 from django_leasequeue.tasks.origins import dispatched_by

@@ -15,8 +15,7 @@ from django.db.models import Expression
 from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
-from django_leasequeue import db
-from django_leasequeue.utils import typed_json
+from django_leasequeue import db, typed_json
 from django_leasequeue.utils.private_api.querysets import is_compiling_subquery
 
 if TYPE_CHECKING:
@@ -178,7 +177,7 @@ class JSONTextField(_AnyTextField):
     integers beyond 64 bits into floats, and both reorder keys. Invalid JSON is loaded
     as BrokenJSON and written back unchanged, so that such a job can still be listed,
     displayed and marked as failed. A value that holds a UUID, a Decimal or a time is
-    stored as typed JSON; see utils/typed_json.py.
+    stored as typed JSON; see typed_json.py.
     """
 
     # Read by the mypy plugin of django-stubs, which would otherwise treat the values as str.

@@ -12,10 +12,10 @@ from django.utils.html import conditional_escape, escape, format_html, format_ht
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.conf.schedule_times import EVERY
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.states import Status
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.bidi import escape_bidi_controls, has_rtl_letters
 from django_leasequeue.utils.storable_text import make_storable_text
 from django_leasequeue.utils.time_formats import format_duration, format_local_time

@@ -12,7 +12,7 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder
 from django_leasequeue.tasks.values.conversion import iter_instances
 from django_leasequeue.tasks.values.rows import read_row
-from django_leasequeue.utils.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import AnnotatedValue
 
 # Maximum number of rows of each model that are linked in one field.
 MAX_LINKED_ROWS = 100

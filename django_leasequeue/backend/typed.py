@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from django.tasks import Task
 
     from django_leasequeue.clock import ExpiresOption, TimeoutOption
-    from django_leasequeue.conf.dedup import Dedup
-    from django_leasequeue.conf.limits import ConcurrencyOption, RateOption
-    from django_leasequeue.conf.share import ShareOption
+    from django_leasequeue.concurrency import ConcurrencyOption, RateOption
+    from django_leasequeue.dedup import Dedup
+    from django_leasequeue.shares import ShareOption
     from django_leasequeue.tasks.keywords import DjangoTaskKeywords, PerJobKeywords
     from django_leasequeue.tasks.options import TaskOptions
 

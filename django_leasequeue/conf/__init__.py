@@ -17,7 +17,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from django_leasequeue.backoff import Backoff
-from django_leasequeue.conf.limits import Limit, get_queue_limit_key
+from django_leasequeue.concurrency import Limit, get_queue_limit_key
 from django_leasequeue.conf.settings import (
     DEFAULT_OVERRIDES,
     PER_QUEUE_KEYS,

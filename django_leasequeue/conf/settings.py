@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_leasequeue import backoff
 from django_leasequeue.backoff import Exponential
 from django_leasequeue.clock import to_seconds
-from django_leasequeue.conf.limits import MAX_LIMITS_PER_OPTION, MIN_RATE_WINDOW_SECONDS
+from django_leasequeue.concurrency import MAX_LIMITS_PER_OPTION, MIN_RATE_WINDOW_SECONDS
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.utils.validation import MAX_INTEGER
 

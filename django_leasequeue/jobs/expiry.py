@@ -22,7 +22,7 @@ from django.db.models import Expression, F, Q, QuerySet, Value
 from django.db.models.functions import Least
 
 from django_leasequeue import clock, db
-from django_leasequeue.conf.limits import get_concurrency_keys
+from django_leasequeue.concurrency import get_concurrency_keys
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import events, row_updates

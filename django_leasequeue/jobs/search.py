@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet
 
+from django_leasequeue import typed_json
 from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.redaction import get_arguments_by_name
-from django_leasequeue.utils import typed_json
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

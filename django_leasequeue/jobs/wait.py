@@ -16,7 +16,7 @@ from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import Duration
-from django_leasequeue.conf.dedup import expired_job_condition
+from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,

@@ -1,6 +1,6 @@
 """Enforce all that keeps a due job from starting: concurrency, rates, pauses and shares.
 
-conf/limits.py defines the options. Begin with admission.py.
+concurrency.py defines the options. Begin with admission.py.
 
 - admission.py decides which of the jobs that a claim has locked may start.
 - slots.py tracks the running jobs of each concurrency key, and wakes waiting jobs.

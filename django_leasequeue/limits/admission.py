@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit, get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
 from django_leasequeue.db.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits.line_entries import iter_next_job_ids

@@ -21,7 +21,7 @@ from django.db.models import (
 )
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit, parse_limits
+from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.db.claim_order import LANE_ORDER, due_earlier_condition
 from django_leasequeue.db.queries.bounded_reads import force_index_scans
 from django_leasequeue.fields import decode_json_column

@@ -14,7 +14,7 @@ from django.db import Error, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit
+from django_leasequeue.concurrency import Limit
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits import line_rows, slots
 from django_leasequeue.limits.window import RateWindow, datetime_to_micros

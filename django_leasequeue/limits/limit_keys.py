@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from django.db.models import Model, Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import (
+from django_leasequeue.concurrency import (
     MAX_KEY_LENGTH,
     HasLimitColumns,
     Limit,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import get_waiting_line_id
+from django_leasequeue.concurrency import get_waiting_line_id
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit
+from django_leasequeue.concurrency import Limit
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.limits import slots
 from django_leasequeue.limits.line_entries import WaitingJobEntry

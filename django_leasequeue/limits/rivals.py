@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import get_concurrency_keys
+from django_leasequeue.concurrency import get_concurrency_keys
 from django_leasequeue.db.claim_order import claim_sort_key
 from django_leasequeue.limits.line_entries import MAX_WOKEN_JOBS
 from django_leasequeue.states import Status

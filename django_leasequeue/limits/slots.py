@@ -25,7 +25,7 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery, Value
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency import get_waiting_line_id, parse_limits
 from django_leasequeue.db import AWAITS_SLOT_INDEX_NAME
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.fields import decode_json_column

@@ -41,7 +41,7 @@ from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit, parse_limits
+from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.db.claim_order import claim_sort_key
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits import line_entries, slots

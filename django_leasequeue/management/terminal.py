@@ -22,8 +22,7 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from django_leasequeue import db
-from django_leasequeue.utils import typed_json
+from django_leasequeue import db, typed_json
 from django_leasequeue.worker.reporting.log import escape_for_terminal
 
 # The line width when output goes to a file or pipe. It is large so that nothing is

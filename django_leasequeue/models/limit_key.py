@@ -9,7 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.conf.limits import MAX_KEY_LENGTH
+from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.limits import limit_keys
 from django_leasequeue.limits.live import changes
 from django_leasequeue.managers.base import BaseQuerySet, alters_data

@@ -5,7 +5,7 @@ See limits/waiting_lines.py.
 
 from django.db import models
 
-from django_leasequeue.conf.limits import MAX_KEY_LENGTH
+from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.fields import JSONTextField
 from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 from django_leasequeue.utils.validation import MAX_QUEUE_NAME_LENGTH

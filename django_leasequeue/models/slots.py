@@ -3,7 +3,7 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.conf.limits import MAX_KEY_LENGTH
+from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.fields import JSONTextField
 from django_leasequeue.models.field_types import ExactCharField, UTCDateTimeField
 

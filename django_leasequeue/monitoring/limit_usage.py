@@ -20,7 +20,7 @@ from django.db.models.functions import Lower
 from django.db.models.lookups import Contains
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit, get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
 from django_leasequeue.db.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits import slots
@@ -126,7 +126,9 @@ class _Search:
         self.key = self.text if name == self.text else get_task_key(name)
 
     def matches(self, key: str) -> bool:
-        return key == self.key or (not self.exact and self.text.lower() in key.lower())
+        return key == self.key or (
+            not self.exact and self.text.casefold() in key.casefold()
+        )
 
     def filter_keys(self, column: str) -> Q:
         """Return a filter that keeps at least the rows with a matching key in `column`."""

@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+from django_leasequeue import typed_json
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.tasks import entered_objects, registry
 from django_leasequeue.tasks.job_spec import as_dict, as_list
@@ -16,7 +17,6 @@ from django_leasequeue.tasks.manual import ManualTask, list_values
 from django_leasequeue.tasks.values.choices import Choice
 from django_leasequeue.tasks.values.conversion import mark_without_annotations
 from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
-from django_leasequeue.utils import typed_json
 
 _MAX_LISTED_VALUES = 20
 # How to write a value of each of ManualTask.known_classes.

@@ -26,7 +26,7 @@ from django_leasequeue.tasks.values.rows import (
     is_tenant_app,
     read_row,
 )
-from django_leasequeue.utils.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import AnnotatedValue
 
 _EXAMPLE_KEYS = {
     UUIDField: 'UUID("8b1f3c52-7d0e-4a69-9c41-5e2f6a7b8c9d")',

@@ -18,21 +18,21 @@ from functools import cached_property, lru_cache
 from string import Formatter
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH, Dedup, as_dedup
-from django_leasequeue.conf.limits import (
+from django_leasequeue.concurrency import (
     Concurrency,
     Limit,
     Rate,
     normalize_concurrency_option,
     normalize_rate_option,
 )
-from django_leasequeue.conf.share import Share, as_share
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH, Dedup, as_dedup
+from django_leasequeue.shares import Share, as_share
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.tasks.values.conversion import mark_without_annotations
 from django_leasequeue.tasks.values.copying import copy_items
 from django_leasequeue.tasks.values.rows import RowReference
+from django_leasequeue.typed_json import SCALAR_CLASSES
 from django_leasequeue.utils import user_code
-from django_leasequeue.utils.typed_json import SCALAR_CLASSES
 
 if TYPE_CHECKING:
     from django_leasequeue.tasks.options import TaskOptions

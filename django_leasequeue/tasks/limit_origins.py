@@ -12,8 +12,8 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django_leasequeue.concurrency import Limit, get_queue_limit_key
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.limits import Limit, get_queue_limit_key
 
 if TYPE_CHECKING:
     from django_leasequeue.tasks.options import TaskOptions

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import EndRun
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
@@ -25,7 +25,7 @@ from django_leasequeue.tasks.values.arguments import dump_typed_arguments
 from django_leasequeue.tasks.values.choices import Choice, get_namespace
 from django_leasequeue.tasks.values.conversion import find_annotated_value
 from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
-from django_leasequeue.utils import typed_json, user_code
+from django_leasequeue.utils import user_code
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import JobQuerySet

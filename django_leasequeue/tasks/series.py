@@ -13,10 +13,10 @@ from types import NoneType
 from typing import Any
 
 from django_leasequeue.clock import Inherit
+from django_leasequeue.concurrency import Concurrency, Rate
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.dedup import Dedup
-from django_leasequeue.conf.limits import Concurrency, Rate
-from django_leasequeue.conf.share import Share
+from django_leasequeue.dedup import Dedup
+from django_leasequeue.shares import Share
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
     DEFAULT_OPTION_VALUES,

@@ -13,8 +13,8 @@ from typing import Any
 
 from django.utils import timezone
 
+from django_leasequeue import typed_json
 from django_leasequeue.clock import to_seconds
-from django_leasequeue.utils import typed_json
 
 
 class AmbiguousInput(ValueError):

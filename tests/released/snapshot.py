@@ -29,7 +29,9 @@ MODULES = {
     "django_leasequeue.backend.typed": ["task"],
     "django_leasequeue.backoff": ["Exponential", "Linear", "Fixed", "BrokenBackoff"],
     "django_leasequeue.clock": ["now"],
+    "django_leasequeue.concurrency": ["Concurrency"],
     "django_leasequeue.db": ["PartialIndex", "PartialUnique"],
+    "django_leasequeue.dedup": ["Dedup", "DispatchOutcome"],
     "django_leasequeue.exceptions": None,
     "django_leasequeue.extensions": None,
     "django_leasequeue.fields": [

@@ -12,10 +12,10 @@ from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.jobs.actions.change import get_change_error
 from django_leasequeue.models import Job
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.bidi import escape_bidi_controls
 from django_leasequeue.utils.parsing import AmbiguousInput, parse_json, parse_time
 

@@ -23,12 +23,13 @@ from django.db.models import Model
 from django.utils import formats, timezone
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.tasks import entered_objects
 from django_leasequeue.tasks.argument_types import get_argument_error
 from django_leasequeue.tasks.manual import ManualTask, list_values
 from django_leasequeue.tasks.values.choices import Choice
 from django_leasequeue.tasks.values.rows import RowReference, is_tenant_app
-from django_leasequeue.utils import parsing, typed_json
+from django_leasequeue.utils import parsing
 
 # The value of an empty field. None and "" can't stand for that, since they are arguments.
 OMITTED: Any = inspect.Parameter.empty

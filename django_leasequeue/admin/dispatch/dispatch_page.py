@@ -22,7 +22,7 @@ from django_leasequeue.admin.base import (
     user_has_perm,
 )
 from django_leasequeue.admin.dispatch.dispatch_form import DispatchForm
-from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.models import Job
 from django_leasequeue.models.submission import Submission
 from django_leasequeue.tasks import registry

@@ -14,7 +14,7 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY, render_time_tag
 from django_leasequeue.admin.job_list.short_arguments import load_short_arguments
-from django_leasequeue.conf.dedup import job_has_expired
+from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.history import get_run_duration
 from django_leasequeue.jobs.errors.error_filter import read_last_errors
 from django_leasequeue.jobs.steps.reports import remove_kind_prefix

@@ -21,8 +21,8 @@ from django_leasequeue.admin.job_list.job_range import (
     get_next_id_range_to_scan,
     get_queue_names,
 )
-from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.db.queries.bounded_reads import search_trigram_index
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.jobs import search
 from django_leasequeue.jobs.errors.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.models import Job

@@ -7,11 +7,12 @@ from inspect import Signature
 from django.db.models import TextField
 from django.db.models.functions import Left
 
+from django_leasequeue import typed_json
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.redaction import REDACTED_PLACEHOLDER, Redaction
-from django_leasequeue.utils import typed_json, user_code
+from django_leasequeue.utils import user_code
 
 # Maximum characters read from each of the columns `args` and `kwargs`.
 MAX_READ_LENGTH = 2_000

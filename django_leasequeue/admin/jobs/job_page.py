@@ -30,7 +30,7 @@ from django_leasequeue.admin.sentence_links import (
     render_sentence,
     render_worker_name,
 )
-from django_leasequeue.conf.dedup import (
+from django_leasequeue.dedup import (
     annotate_dedup_window_and_expiry,
     holds_dedup_id,
     job_has_expired,

@@ -15,6 +15,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.admin import hidden_data
 from django_leasequeue.admin.actions.change_form import JSONField
 from django_leasequeue.admin.base import discover_tasks
@@ -38,7 +39,6 @@ from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import get_manual_tasks
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
 from django_leasequeue.tasks.tracebacks import safe_str
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.bidi import escape_bidi_controls
 from django_leasequeue.utils.parsing import (
     reject_ambiguous_day_month,

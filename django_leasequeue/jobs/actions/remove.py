@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.dedup import no_dedup_window_condition
-from django_leasequeue.conf.limits import get_concurrency_keys
+from django_leasequeue.concurrency import get_concurrency_keys
 from django_leasequeue.conf.settings import RetentionRule
+from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.actions.stored_retention import get_retention

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
-from django_leasequeue.conf.dedup import DispatchOutcome, holds_dedup_id_once_finished
-from django_leasequeue.conf.limits import get_job_limits, parse_limits
+from django_leasequeue.concurrency import get_job_limits, parse_limits
+from django_leasequeue.dedup import DispatchOutcome, holds_dedup_id_once_finished
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.jobs.workflows import dependencies

@@ -30,9 +30,8 @@ from typing import TYPE_CHECKING, TypeAlias
 from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db
-from django_leasequeue.conf import dedup
-from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue import clock, db, dedup
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.jobs.dispatch import conflicts, duplicates
 from django_leasequeue.jobs.dispatch.duplicates import JobsByDedupKey

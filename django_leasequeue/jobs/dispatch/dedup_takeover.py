@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db
-from django_leasequeue.conf import dedup
+from django_leasequeue import clock, db, dedup
 from django_leasequeue.jobs.dispatch.duplicates import release_dedup_ids
 from django_leasequeue.jobs.rows import deferred_writes
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, write_with_retries

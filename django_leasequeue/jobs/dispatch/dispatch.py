@@ -13,8 +13,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.dedup import DispatchOutcome
 from django_leasequeue.db import routing
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.dispatch.dedup_pass import (
     JobAndOutcome,

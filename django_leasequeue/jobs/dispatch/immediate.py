@@ -19,7 +19,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.jobs.workflows import dependencies
 from django_leasequeue.states import Blocked
 from django_leasequeue.utils.caller_warnings import warn_at_caller

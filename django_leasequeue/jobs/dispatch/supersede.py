@@ -20,7 +20,7 @@ from django.db.models import BigIntegerField, QuerySet
 from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
-from django_leasequeue.conf.limits import get_concurrency_keys
+from django_leasequeue.concurrency import get_concurrency_keys
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import deferred_writes, events, row_updates

@@ -17,8 +17,8 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
+from django_leasequeue.concurrency import get_concurrency_keys
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.limits import get_concurrency_keys
 from django_leasequeue.jobs.actions.selection import JobSelection, split_by_status
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows import deferred_writes

@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import get_concurrency_keys
+from django_leasequeue.concurrency import get_concurrency_keys
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.actions.action_log import log_job_changes
 from django_leasequeue.jobs.rows.row_updates import (

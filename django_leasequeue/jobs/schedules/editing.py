@@ -16,12 +16,11 @@ from typing import TYPE_CHECKING, Any
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db
+from django_leasequeue import clock, db, typed_json
 from django_leasequeue.jobs.rows.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.jobs.schedules.arguments import add_names
 from django_leasequeue.tasks.queue_selection import truncate_for_column
-from django_leasequeue.utils import typed_json
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Schedule

@@ -19,14 +19,14 @@ from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db, signals
-from django_leasequeue.conf.dedup import DEDUP_BOOLEAN_OPTIONS, Dedup, DispatchOutcome
-from django_leasequeue.conf.limits import Concurrency, Rate, limit_option_from_json
-from django_leasequeue.conf.share import share_from_json
+from django_leasequeue.concurrency import Concurrency, Rate, limit_option_from_json
 from django_leasequeue.db import routing
+from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS, Dedup, DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.dispatch import dispatch, duplicates
 from django_leasequeue.jobs.schedules.arguments import get_arguments, get_names
+from django_leasequeue.shares import share_from_json
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
     DedupKey,

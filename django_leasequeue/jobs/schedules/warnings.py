@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext as _
 
-from django_leasequeue.conf.dedup import DEDUP_BOOLEAN_OPTIONS, as_dedup
 from django_leasequeue.conf.schedule_times import CRON
+from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS, as_dedup
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.recurrence import (
     DEFAULT_CATCH_UP_LIMIT,

@@ -20,7 +20,7 @@ from django.db.models import QuerySet, TextField, Value
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.dedup import expired_job_condition
+from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import SignalRefused
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.actions.action_log import log_job_changes

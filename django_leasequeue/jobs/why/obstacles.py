@@ -18,7 +18,7 @@ from django.db.models.lookups import Exact, IsNull
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.conf.dedup import job_has_expired
+from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.jobs.steps.reports import current_wait_expression
 from django_leasequeue.jobs.why.paused_keys import has_paused_key
 from django_leasequeue.limits.queue_pauses import in_paused_queues

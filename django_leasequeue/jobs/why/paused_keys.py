@@ -25,7 +25,7 @@ from django.db.models import (
 from django.db.models.functions import Concat, Length, Replace
 from django.db.models.lookups import LessThan
 
-from django_leasequeue.conf.limits import (
+from django_leasequeue.concurrency import (
     Limit,
     get_job_limits,
     get_waiting_line_id,

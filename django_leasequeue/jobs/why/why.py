@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit, parse_limits
+from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.db.claim_order import due_earlier_condition
 from django_leasequeue.jobs.errors.error_list import UNKNOWN_TASK_CLASS_PATH
 from django_leasequeue.jobs.rows import events

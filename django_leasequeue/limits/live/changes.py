@@ -14,7 +14,7 @@ from django.db.models import Case, Q, QuerySet, When
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.conf.limits import MAX_KEY_LENGTH, get_waiting_line_id
+from django_leasequeue.concurrency import MAX_KEY_LENGTH, get_waiting_line_id
 from django_leasequeue.fields import TaskNameField
 from django_leasequeue.limits.kept_pauses import forget_pause, set_pause
 from django_leasequeue.limits.limit_keys import (

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.concurrency import Limit, limits_to_column_values, merge_limits
 from django_leasequeue.conf import conf, get_raw_queue_settings
-from django_leasequeue.conf.limits import Limit, limits_to_column_values, merge_limits
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits.limit_keys import get_own_limits
 from django_leasequeue.limits.live.task_keys import save_and_unblock

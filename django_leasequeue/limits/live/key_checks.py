@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
-from django_leasequeue.conf.limits import get_queue_limit_key
+from django_leasequeue.concurrency import get_queue_limit_key
 from django_leasequeue.limits.limit_keys import TASK_KEY_PREFIX
 from django_leasequeue.limits.live.periods import (
     can_produce,

@@ -16,8 +16,8 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.concurrency import Limit, get_job_limits, limits_to_column_values
 from django_leasequeue.conf import conf, get_raw_queue_settings
-from django_leasequeue.conf.limits import Limit, get_job_limits, limits_to_column_values
 from django_leasequeue.limits import slots
 from django_leasequeue.limits.limit_keys import limit_keys_queryset
 from django_leasequeue.states import Blocked

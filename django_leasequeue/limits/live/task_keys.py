@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import (
+from django_leasequeue.concurrency import (
     HasLimitColumns,
     Limit,
     get_waiting_line_id,

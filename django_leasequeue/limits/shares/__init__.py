@@ -4,7 +4,7 @@ Claims know nothing of shares. They take jobs in the order of `run_at`, so a wor
 the next jobs of each share a *turn*: an earlier `run_at` that puts them in a fair order.
 A job without a turn can still be claimed, so no thread idles if turns run out.
 
-conf/share.py defines the option. The modules here are:
+shares.py defines the option. The modules here are:
 
 - due_times.py tells when a job with a turn was really due.
 - backlog.py reads the first due jobs of each share.

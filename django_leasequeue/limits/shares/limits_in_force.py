@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
-from django_leasequeue.conf.limits import limits_to_column_values
+from django_leasequeue.concurrency import limits_to_column_values
 from django_leasequeue.db import SharedJobRow
 from django_leasequeue.limits.limit_keys import LimitsInForce
 from django_leasequeue.limits.shares.turns import get_limits

@@ -15,11 +15,11 @@ from itertools import chain
 from statistics import median_low
 from typing import NamedTuple
 
-from django_leasequeue.conf.limits import Limit, parse_limits
-from django_leasequeue.conf.share import MAX_WEIGHT
+from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.db import SharedJobRow
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.limits.window import MICROS_PER_SECOND
+from django_leasequeue.shares import MAX_WEIGHT
 from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked
 
 # Most small weights divide this number, and none is off by more than 4% after rounding.

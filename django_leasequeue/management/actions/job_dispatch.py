@@ -3,7 +3,7 @@
 from argparse import ArgumentParser
 from typing import Any
 
-from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.why.causes import CauseKind
 from django_leasequeue.management.arguments import (

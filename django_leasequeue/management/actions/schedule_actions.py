@@ -6,10 +6,9 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.conf.dedup import Dedup
-from django_leasequeue.conf.limits import Concurrency
+from django_leasequeue.concurrency import Concurrency
 from django_leasequeue.conf.schedule_times import CRON
-from django_leasequeue.conf.share import Share
+from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import (
     DedupConflict,
     DispatchConflict,
@@ -33,6 +32,7 @@ from django_leasequeue.management.terminal import format_error, get_system_usern
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules.listing import get_task_label
+from django_leasequeue.shares import Share
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.recurrence import cron, every

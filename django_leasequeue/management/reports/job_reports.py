@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from django.db.models import Q, QuerySet
 
-from django_leasequeue import history
-from django_leasequeue.conf.dedup import job_has_expired
+from django_leasequeue import history, typed_json
+from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.fields import DATABASE_NOW, BrokenJSON, JSONTextField
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.errors.error_filter import (
@@ -61,7 +61,6 @@ from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.models.result_field import reading_result_column
 from django_leasequeue.states import FINAL, Status, StepKind
 from django_leasequeue.tasks import registry
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.time_formats import (
     format_duration,
     format_local_time,

@@ -17,7 +17,7 @@ from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import LessThanOrEqual
 
 from django_leasequeue import db
-from django_leasequeue.conf.limits import Limit
+from django_leasequeue.concurrency import Limit
 from django_leasequeue.db.claim_order import CLAIM_ORDER
 from django_leasequeue.jobs.why.paused_keys import get_job_keys, get_limits_in_force
 from django_leasequeue.jobs.workflows import dependencies

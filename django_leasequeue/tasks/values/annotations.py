@@ -36,8 +36,8 @@ from django_leasequeue.tasks.values.result_conversion import (
     rebuild_result_item,
 )
 from django_leasequeue.tasks.values.rows import get_common_model
+from django_leasequeue.typed_json import AnnotatedValue
 from django_leasequeue.utils import user_code
-from django_leasequeue.utils.typed_json import AnnotatedValue
 
 
 class TaskAnnotations:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from django.db.models import Model
 
+from django_leasequeue import typed_json
 from django_leasequeue.tasks.values.choices import (
     Choice,
     build_item_lookup,
@@ -28,8 +29,7 @@ from django_leasequeue.tasks.values.records import (
 )
 from django_leasequeue.tasks.values.rows import mark_row, read_row
 from django_leasequeue.tasks.values.serialization import is_str_or_int_enum
-from django_leasequeue.utils import typed_json
-from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils.user_code import cache_by_class
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Any
 from django.db.models import Model
 
 from django_leasequeue.tasks.values.records import is_record_class
-from django_leasequeue.utils.typed_json import SCALAR_CLASSES
+from django_leasequeue.typed_json import SCALAR_CLASSES
 
 _SCALAR_TYPES = frozenset({type(None), bool, int, float, str, *SCALAR_CLASSES})
 

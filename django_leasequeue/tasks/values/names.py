@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks.values.conversion import find_annotated_value
-from django_leasequeue.utils.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import AnnotatedValue
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job

@@ -22,7 +22,7 @@ from django.utils.functional import cached_property
 
 from django_leasequeue.tasks.values.rows import RowReference
 from django_leasequeue.tasks.values.serialization import is_pydantic_model
-from django_leasequeue.utils.typed_json import (
+from django_leasequeue.typed_json import (
     AnnotatedValue,
     format_scalar,
     get_zone_names,

@@ -22,6 +22,7 @@ from uuid import UUID
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy
 
+from django_leasequeue import typed_json
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks.values.annotations import TaskAnnotations
 from django_leasequeue.tasks.values.conversion import (
@@ -31,7 +32,7 @@ from django_leasequeue.tasks.values.conversion import (
 from django_leasequeue.tasks.values.names import NAMES_KEY, PARAMETERS_KEY
 from django_leasequeue.tasks.values.records import RESERVED_KEYS, is_record_class
 from django_leasequeue.tasks.values.rows import read_row
-from django_leasequeue.utils import typed_json, user_code
+from django_leasequeue.utils import user_code
 
 # The placeholder that is displayed instead of a hidden value.
 REDACTED_PLACEHOLDER = "[hidden]"

@@ -13,6 +13,7 @@ from dataclasses import is_dataclass
 from enum import Enum
 from typing import Any
 
+from django_leasequeue import typed_json
 from django_leasequeue.tasks.values.choices import (
     Choice,
     get_key_classes,
@@ -30,8 +31,7 @@ from django_leasequeue.tasks.values.conversion import (
 )
 from django_leasequeue.tasks.values.records import is_record_class
 from django_leasequeue.tasks.values.serialization import is_str_or_int_enum
-from django_leasequeue.utils import typed_json
-from django_leasequeue.utils.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import AnnotatedValue
 
 
 def mark_result_item(value: Any, classes: Classes) -> Any:

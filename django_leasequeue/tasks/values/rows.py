@@ -19,7 +19,7 @@ from django.core.exceptions import ValidationError
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models import Model
 
-from django_leasequeue.utils.typed_json import (
+from django_leasequeue.typed_json import (
     SCALAR_CLASSES,
     AnnotatedValue,
     is_valid_type_name,

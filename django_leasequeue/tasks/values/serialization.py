@@ -7,7 +7,7 @@ exception is SafeString, which is loaded as str: rendering a template returns on
 `str()` doesn't convert it to a plain string.
 
 Arguments and results may also hold UUIDs, decimals, dates, times and durations, which
-are written as typed JSON (utils/typed_json.py). For other classes, see conversion.py.
+are written as typed JSON (typed_json.py). For other classes, see conversion.py.
 
 Results are converted where that loses no data, for example from a tuple or a NumPy array
 to a list, because the task has already done its work by the time its result could be rejected.
@@ -37,10 +37,10 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
-from django_leasequeue.utils import typed_json
+from django_leasequeue import typed_json
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils.read_only import PLAIN_TYPES
 from django_leasequeue.utils.storable_text import find_unstorable_character
-from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 from django_leasequeue.utils.user_code import cache_by_class
 
 # Only small values are encoded by the fast path, try_dump_flat(). Larger ones have

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.conf.limits import parse_limits
+from django_leasequeue.concurrency import parse_limits
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.rows.batching import split_into_batches
 from django_leasequeue.jobs.steps.records import store_progress_reports

@@ -16,12 +16,11 @@ from zlib import crc32
 from django.db import OperationalError, connections, transaction
 from django.db.models import AutoField, Manager, Model, QuerySet
 
-from django_leasequeue import clock, db
+from django_leasequeue import clock, db, typed_json
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.steps.open_steps import RecordValues, store_record
 from django_leasequeue.jobs.steps.records import read_results
 from django_leasequeue.states import StepKind
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.private_api.querysets import (
     get_ordering,
     get_set_operation,

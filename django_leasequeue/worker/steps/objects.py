@@ -19,7 +19,7 @@ from django.utils.datastructures import CaseInsensitiveMapping
 from django.utils.functional import Promise
 
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.dedup import DispatchOutcome
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.managers import Dispatch
 from django_leasequeue.tasks.tracebacks import get_class_path, safe_str
 from django_leasequeue.tasks.values import serialization

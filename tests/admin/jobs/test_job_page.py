@@ -17,11 +17,11 @@ from django.utils.html import escape, strip_tags
 from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.admin import JobAdmin, WorkerAdmin, display
 from django_leasequeue.admin.jobs import job_page
-from django_leasequeue.conf.dedup import (
+from django_leasequeue.db import DatabaseNow
+from django_leasequeue.dedup import (
     annotate_dedup_window_and_expiry,
     holds_dedup_id,
 )
-from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.why.causes import load_job_diagnostics
 from django_leasequeue.jobs.why.why import explain_job
 from django_leasequeue.limits import slots

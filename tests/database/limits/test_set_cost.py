@@ -8,7 +8,7 @@ import pytest
 from django.db import Error, connection
 
 from django_leasequeue import Rate, db
-from django_leasequeue.conf.limits import parse_limits
+from django_leasequeue.concurrency import parse_limits
 from django_leasequeue.limits import line_rows
 from django_leasequeue.limits.costs import Charge, RateUsage, store_costs
 from django_leasequeue.limits.window import datetime_to_micros

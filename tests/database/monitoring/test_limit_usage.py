@@ -243,16 +243,28 @@ def test_search_leaves_the_backlog_of_other_keys_in_the_database(
 @pytest.mark.parametrize("lookups", [0, 9], ids=["many keys", "few keys"])
 def test_search_has_the_figures_of_the_whole_list(monkeypatch, lookups):
     monkeypatch.setattr(limit_usage, "_MAX_KEY_LOOKUPS", lookups)
-    for key in ("Shop:1", "Shop:12", "Ärger", "東京", 'a"b\\c', "5%_"):
+    for key in ("Shop:1", "Shop:12", "Ärger", "東京", "ΠΡΟΣΦΟΡΑ", 'a"b\\c', "5%_"):
         dispatch(2, concurrency=key)
         dispatch(2, concurrency=Concurrency(f"{key}!", 9), rate=TOKENS)
     claim()
-    searches = ["sHOP:1", "äRG", "Ä", "東", '"b\\', "%_", "!", "tok", "task:", "limit"]
+    searches = [
+        "sHOP:1",
+        "äRG",
+        "Ä",
+        "東",
+        "ΠΡΟΣ",
+        '"b\\',
+        "%_",
+        "!",
+        "tok",
+        "task:",
+        "limit",
+    ]
     for paused in ("Shop:12!", add):
         LimitKey.objects.pause(paused)
         whole = summarize()
         for text in searches:
-            expected = [row for row in whole if text.lower() in row[0].lower()]
+            expected = [row for row in whole if text.casefold() in row[0].casefold()]
             assert summarize(99, text) == expected
         for row in whole:
             assert summarize(99, row[0], exact=True) == [row]

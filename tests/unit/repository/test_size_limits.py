@@ -2,7 +2,7 @@
 
 import re
 
-from django_leasequeue.conf import dedup, limits
+from django_leasequeue import concurrency, dedup, typed_json
 from django_leasequeue.conf.settings import SETTINGS
 from django_leasequeue.jobs.errors import stored_logs
 from django_leasequeue.jobs.steps import lookups
@@ -15,7 +15,7 @@ from django_leasequeue.tasks import (
     tracebacks,
 )
 from django_leasequeue.tasks.values import serialization
-from django_leasequeue.utils import typed_json, validation
+from django_leasequeue.utils import validation
 from django_leasequeue.worker import context
 from django_leasequeue.worker.run import log_capture
 from django_leasequeue.worker.steps import errors
@@ -34,8 +34,8 @@ FIXED_LIMITS = {
     "a queue's name": [validation.MAX_QUEUE_NAME_LENGTH],
     "a group's label": [job_spec.MAX_GROUP_LABEL_LENGTH],
     "a dedup id": [dedup.MAX_DEDUP_ID_LENGTH],
-    "a concurrency, rate or share key": [limits.MAX_KEY_LENGTH],
-    "a job's `concurrency`, and its `rate`": [limits.MAX_LIMITS_PER_OPTION],
+    "a concurrency, rate or share key": [concurrency.MAX_KEY_LENGTH],
+    "a job's `concurrency`, and its `rate`": [concurrency.MAX_LIMITS_PER_OPTION],
     "a schedule's name": [recurrence.MAX_SCHEDULE_NAME_LENGTH],
     "a cron expression": [recurrence.MAX_EXPRESSION_LENGTH],
     "a step's name": [lookups.MAX_STEP_NAME_LENGTH],

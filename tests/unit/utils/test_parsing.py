@@ -10,10 +10,10 @@ from django.utils import timezone, translation
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from django_leasequeue import typed_json
 from django_leasequeue.clock import MAX_DURATION_SECONDS
 from django_leasequeue.conf.schedule_times import find_utc_offset_change
 from django_leasequeue.management.terminal import to_json
-from django_leasequeue.utils import typed_json
 from django_leasequeue.utils.parsing import (
     get_non_duration_meaning,
     parse_duration,

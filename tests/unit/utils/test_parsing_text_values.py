@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from django_leasequeue import Concurrency, Dedup, every, task, testing
 from django_leasequeue.admin.actions import job_actions
 from django_leasequeue.admin.job_list import job_periods
-from django_leasequeue.conf.dedup import DEDUP_BOOLEAN_OPTIONS
 from django_leasequeue.conf.schedule_times import IntervalTimes
 from django_leasequeue.conf.settings import SETTINGS, InvalidSetting, RetentionRule
+from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
 from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits

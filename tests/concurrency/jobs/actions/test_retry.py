@@ -6,8 +6,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
-from django_leasequeue import db
-from django_leasequeue.conf import dedup
+from django_leasequeue import db, dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.actions import retry as retry_module
 from django_leasequeue.jobs.actions.retry import _retry_batch

@@ -8,7 +8,7 @@ from django.conf import settings
 from django.db import connection, transaction
 
 from django_leasequeue import Dedup, db
-from django_leasequeue.conf import dedup as dedup_module
+from django_leasequeue import dedup as dedup_module
 from django_leasequeue.db import DatabaseNow, locks
 from django_leasequeue.jobs.dispatch import duplicates, insert
 from django_leasequeue.jobs.leases.settle import SettleStatus

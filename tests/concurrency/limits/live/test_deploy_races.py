@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from django_leasequeue import Concurrency
-from django_leasequeue.conf.limits import Limit
+from django_leasequeue.concurrency import Limit
 from django_leasequeue.limits.limit_keys import get_own_limits
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status

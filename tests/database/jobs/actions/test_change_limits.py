@@ -12,7 +12,7 @@ from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate, every
 from django_leasequeue.checks.tasks import check_schedules
-from django_leasequeue.conf.limits import Limit, get_job_limits
+from django_leasequeue.concurrency import Limit, get_job_limits
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import NOT_BLOCKED_STATES

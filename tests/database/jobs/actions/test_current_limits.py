@@ -5,7 +5,7 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_leasequeue import Concurrency, Rate
-from django_leasequeue.conf.limits import Limit, get_job_limits
+from django_leasequeue.concurrency import Limit, get_job_limits
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task

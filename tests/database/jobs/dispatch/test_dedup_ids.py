@@ -8,7 +8,7 @@ from django.db import connection, models
 from django.db.models.signals import post_init
 
 from django_leasequeue import Dedup
-from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.jobs.dispatch import duplicates
 from django_leasequeue.models import Job
 from tests.support.job_rows import claim, row, temporary_task

@@ -5,8 +5,8 @@ import datetime as dt
 import pytest
 
 from django_leasequeue import Dedup
-from django_leasequeue.conf.dedup import DispatchOutcome
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded

@@ -13,8 +13,8 @@ from django.db import (
 from django.db.models.signals import post_init
 
 from django_leasequeue import Dedup, JobSpec, db
-from django_leasequeue.conf.dedup import DispatchOutcome
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.jobs.dispatch import insert
 from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job

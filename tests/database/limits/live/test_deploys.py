@@ -9,7 +9,7 @@ from django.db import transaction
 
 from django_leasequeue import Concurrency, Dedup, Rate
 from django_leasequeue import clock as worker_clock
-from django_leasequeue.conf.limits import Limit
+from django_leasequeue.concurrency import Limit
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.rows import batching
 from django_leasequeue.limits.limit_keys import get_own_limits

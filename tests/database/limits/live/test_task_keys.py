@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import Concurrency, Rate, db
-from django_leasequeue.conf.limits import Limit
+from django_leasequeue.concurrency import Limit
 from django_leasequeue.limits.limit_keys import get_own_limits
 from django_leasequeue.limits.live import task_keys
 from django_leasequeue.models import Job, LimitKey, WaitingJob

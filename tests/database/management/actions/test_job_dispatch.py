@@ -10,11 +10,10 @@ from unittest import mock
 
 import pytest
 
-from django_leasequeue import task
+from django_leasequeue import task, typed_json
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import run_jobs
-from django_leasequeue.utils import typed_json
 from tests.database.management.commands.test_jobs import jobs  # noqa: F401
 from tests.support import tasks_framework
 from tests.support.factories import make_worker

@@ -33,7 +33,7 @@ from django_leasequeue.jobs.search import JobSearch, find_newest_matches
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks.values.serialization import load
 from django_leasequeue.testing import assert_dispatched, run_jobs
-from django_leasequeue.utils.typed_json import dumps
+from django_leasequeue.typed_json import dumps
 from tests.models import Effect
 from tests.support.job_rows import temporary_task
 from tests.support.typed_values import ID, Color, run_task

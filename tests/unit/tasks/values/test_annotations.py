@@ -21,7 +21,7 @@ from django_leasequeue.tasks.values.arguments import (
     rebuild_arguments,
     rebuild_result,
 )
-from django_leasequeue.utils.typed_json import MAX_NESTING_DEPTH
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH
 from tests.support.typed_values import ID, SCALARS, Color, Point, Size
 
 Access = enum.Flag("Access", "READ WRITE")

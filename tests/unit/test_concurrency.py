@@ -3,8 +3,8 @@
 import pytest
 
 from django_leasequeue import Concurrency, JobSpec
+from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.limits import Limit, parse_limits
 from django_leasequeue.tasks.job_spec import prepare_job
 from tests.support.job_rows import temporary_task
 

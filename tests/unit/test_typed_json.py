@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from django_leasequeue import typed_json
 from django_leasequeue.fields import BrokenJSON, decode_json_column
 from django_leasequeue.tasks.values.serialization import dump, load
-from django_leasequeue.utils import typed_json
-from django_leasequeue.utils.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import AnnotatedValue
 from tests.support.typed_values import BERLIN, ID, SCALARS
 
 TEXTS = st.text('"\\(){}[]:, UIDé\n') | st.sampled_from([f'UUID("{ID}")', "NaN"])

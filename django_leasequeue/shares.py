@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from django_leasequeue.conf.limits import MAX_KEY_LENGTH
+from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.utils.validation import check_integer, check_storable_string
 
 MAX_WEIGHT = 100

@@ -10,7 +10,7 @@ deliberately invalid JSON, for two reasons:
 
 The name before the parenthesis is looked up in _SCALAR_TYPES, and is never imported or
 called. Any other name is loaded as an AnnotatedValue. A pickled job refers to that class
-by its path, so users must clear their cached jobs if it moves.
+by its path, so this module must not move.
 """
 
 import json

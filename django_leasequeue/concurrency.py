@@ -1,6 +1,7 @@
 """Limits on how many jobs run concurrently (Concurrency) or start per period (Rate).
 
 This module defines the options and validates them. The package `limits` enforces them.
+The pickled messages of Celery jobs name these classes by their path, so they must not move.
 """
 
 from __future__ import annotations

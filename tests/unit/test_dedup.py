@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import Dedup
-from django_leasequeue.conf.dedup import MAX_DEDUP_ID_LENGTH
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 
 
 @pytest.mark.parametrize("ttl", [0, 0.0, -1, timedelta(0), timedelta(seconds=-1)])
