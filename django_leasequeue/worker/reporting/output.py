@@ -48,12 +48,10 @@ HANG_THRESHOLD_SECONDS = 10.0
 _MIN_FLUSH_SECONDS = 1.0
 # How long to wait for the final messages on stderr, and for each other cleanup step before exit.
 _EXIT_MESSAGE_TIMEOUT_SECONDS, _EXIT_CLEANUP_TIMEOUT_SECONDS = 0.5, 1.0
-# Before a job starts, it waits for queued log records to be written, so that the log
-# stays in order. It waits for at most _MAX_START_DELAY_SECONDS, or until a single
-# handler call has taken _SLOW_CALL_SECONDS.
+# Before a job starts, it may wait for queued log records to be written. It waits for at
+# most _MAX_START_DELAY_SECONDS, or until a single handler call has taken _SLOW_CALL_SECONDS.
 _MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
-# A job normally waits for queued log records to be written before it starts. That wait
-# takes as long as an empty job, so only this many jobs wait in each period of
+# That wait takes as long as an empty job, so only this many jobs wait in each period of
 # _WINDOW_SECONDS.
 _MAX_WAITS_PER_WINDOW, _WINDOW_SECONDS = 50, 0.1
 # If more log records or spans than this are queued, each job waits for the backlog to
@@ -93,6 +91,7 @@ class _OutputThreads:
         self._pending_warnings: deque[_QueuedWarningRecord] = deque(
             maxlen=2 * MAX_QUEUED_CALLS
         )
+        self._last_warning = _QueuedWarningRecord(None, 0.0)
         # The log thread writes each record with the context variables of the code that
         # logged it, except for the ones stored here.
         self._context_var_overrides = Context()
@@ -119,7 +118,7 @@ class _OutputThreads:
         if line.level < logging.WARNING:
             self.log_queue.put(self._write_log_record, line.write)
             return
-        warning = _QueuedWarningRecord(line, clock.now())
+        warning = self._last_warning = _QueuedWarningRecord(line, clock.now())
         self._pending_warnings.append(warning)
         self.log_queue.put(self._write_log_record, line.write, warning, important=True)
 
@@ -134,16 +133,19 @@ class _OutputThreads:
     def wait_for_output_backlog(self) -> None:
         if self.log_queue and (
             len(self.log_queue) > _OUTPUT_BACKLOG_THRESHOLD
-            or self._job_may_wait_for_log()
+            or self._should_job_wait_for_log()
         ):
             self.log_queue.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
         if len(self.span_queue) > _OUTPUT_BACKLOG_THRESHOLD:
             self.span_queue.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
 
-    def _job_may_wait_for_log(self) -> bool:
-        """Return whether a starting job may wait for queued log records. The waits are
-        rate-limited.
-        """
+    def _should_job_wait_for_log(self) -> bool:
+        """Return whether a starting job should wait for queued log records."""
+        # Records at INFO only repeat what the rows say, so a crash may lose them.
+        if self._last_warning.log_line is None and not logger.isEnabledFor(
+            logging.DEBUG
+        ):
+            return False
         # No lock is needed: a miscount only adds or skips one wait.
         if (now := clock.now()) >= self._wait_window_ends_at:
             self._wait_window_ends_at = now + _WINDOW_SECONDS
@@ -406,9 +408,9 @@ def wait_for_output_backlog() -> None:
 
     Otherwise fast jobs could fill the queue until records are dropped.
 
-    The wait also gets the "job starts" record written before the task runs, so that it
-    precedes the task's own records and survives a crash. This only holds at up to 500
-    jobs a second.
+    The wait also gets warnings, errors and the "job starts" record written before the task
+    runs, so that they precede the task's own records and survive a crash. This only holds
+    at up to 500 jobs a second.
     """
     if (output := _active_output_threads) is not None:
         output.wait_for_output_backlog()
