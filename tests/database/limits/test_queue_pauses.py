@@ -229,6 +229,16 @@ def test_task_holds_its_queue(clock, pausing_tasks, name):
     assert [run.word for run in run_jobs(through=HOUR)] == ["succeeded"] * 3
 
 
+def test_pause_that_ends_in_simulated_time_stays_ended():
+    Queue.objects.pause("mail", until=60)
+    Queue.objects.pause("video", until=HOUR)
+    add.using(queue="mail").dispatch(1, 2)
+    assert len(run_jobs(through=61)) == 1
+    assert Queue.objects.paused().get().name == "video"
+    add.using(queue="mail").dispatch(3, 4)
+    assert len(run_jobs()) == 1
+
+
 def test_atomic_task_pauses_from_its_callback(pausing_tasks):
     pausing.throttled_atomic.using(queue="mail").dispatch()
     assert [run.word for run in run_jobs(through=HOUR / 2)] == ["to be retried"]
