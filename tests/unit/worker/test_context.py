@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
+from django_leasequeue.worker.connections import transaction_renewal
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run.runs import HeldRuns, Run
 from tests.support.task_runs import make_claimed_job, make_context
@@ -142,3 +143,19 @@ class NumpyLikeInteger:
         return self.value
 
     __float__ = __index__
+
+
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_lease_that_is_renewed_while_its_row_is_read_is_not_lost(
+    monkeypatch, is_renewed
+):
+    job = make_claimed_job()
+    job.renewed_at -= job.lease
+
+    def find_job_finished(*args):
+        if is_renewed:
+            job.renewed_at = clock.now()
+        return False
+
+    monkeypatch.setattr(transaction_renewal, "may_still_own_job", find_job_finished)
+    assert make_context(job).lease_lost is not is_renewed
