@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 
 from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
 from django_leasequeue.backend.framework import task_finished
-from django_leasequeue.exceptions import ResultNotStored
+from django_leasequeue.exceptions import ResultNotStored, UnknownTask
 from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs
@@ -209,6 +209,13 @@ def test_pickled_tasks():
         again = pickle.loads(pickle.dumps(one))
         assert again == one
         assert (again.dedup, again.meta) == (one.dedup, one.meta)
+
+
+@pytest.mark.parametrize("path", ["no.such.module.task", "builtins.any"])
+def test_unpickling_non_task_path_fails(path):
+    pickled = pickle.dumps(tasks.answer, protocol=0)
+    with pytest.raises(UnknownTask, match=path):
+        pickle.loads(pickled.replace(tasks.answer.module_path.encode(), path.encode()))
 
 
 def test_pickled_results():

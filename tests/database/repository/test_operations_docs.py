@@ -114,11 +114,9 @@ def capture_job_logs(snippet, capsys):
 def test_json_logging_example(capsys):
     job, output = capture_job_logs(JSON_LOG, capsys)
     lines = map(json.loads, output.splitlines())
-    cancel, retry, start, end = (
-        record for record in lines if record.get("job_id") == job.pk
-    )
+    cancel, retry, end = (record for record in lines if record.get("job_id") == job.pk)
     assert [cancel["change"], retry["change"]] == ["cancelled", "retried"]
-    assert (start["task"], start["attempt"]) == (job.task, 1)
+    assert (end["task"], end["attempt"]) == (job.task, 1)
     assert (end["outcome"], end["exception_class"]) == ("failed", "builtins.ValueError")
     assert end["seconds"] == pytest.approx(job.run_seconds, abs=1e-5)
     assert "two\nlines" in end["exc_info"]

@@ -160,7 +160,7 @@ def test_missing_row_or_unknown_task_has_no_callbacks(working, caplog):
 
 def test_unreadable_row_does_not_end_thread(working, monkeypatch, caplog):
     monkeypatch.setattr(
-        "django_leasequeue.worker.supervisor.killed_runs.load_claimed_job", None
+        "django_leasequeue.worker.run.stored_runs.load_claimed_job", None
     )
     for number in (1, 2):
         run_callbacks_for(working, KilledRun(number, 1, Failed(ERROR)))
