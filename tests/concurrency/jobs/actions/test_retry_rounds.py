@@ -15,7 +15,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
-from tests.support.helpers import REPEAT_FACTOR, in_thread, paused, run_together
+from tests.support.helpers import in_thread, paused, run_together
 from tests.support.job_rows import (
     claim,
     isolation,
@@ -108,7 +108,7 @@ def test_signal_that_waits_for_an_uncommitted_retry_reaches_the_new_wait():
 
 
 def test_overlapping_bulk_retries_repeat_no_step():
-    charges, is_down, count = [], True, 50 * REPEAT_FACTOR
+    charges, is_down = [], True
 
     def pay(context):
         context.step("charge", charges.append, context.job_id)
@@ -120,10 +120,10 @@ def test_overlapping_bulk_retries_repeat_no_step():
             return Job.objects.all().retry()
 
     with temporary_task(pay, takes_context=True) as task:
-        ids = [job.pk for job, _ in Job.objects.dispatch_many([task.spec()] * count)]
-        assert outcomes(raises=False) == ["failed"] * count
+        ids = [job.pk for job, _ in Job.objects.dispatch_many([task.spec()] * 200)]
+        assert outcomes(raises=False) == ["failed"] * 200
         is_down = False
         results = run_together([Job.objects.all().retry, retry_in_transaction])
         assert sorted(pk for result in results for pk in result.retried) == ids
-        assert outcomes() == ["succeeded"] * count
+        assert outcomes() == ["succeeded"] * 200
     assert sorted(charges) == ids

@@ -97,7 +97,7 @@ def test_member_that_is_a_string_needs_no_name():
 
 @pytest.mark.server
 def test_each_job_of_a_batch_has_its_own_names():
-    names = [None, "ARCHIVE", "DELETE", "DELETE"] * 3
+    names = [None, "ARCHIVE", "DELETE", "DELETE"] * 50
     with deploy(OldAction | None) as task, transaction.atomic():
         Job.objects.dispatch_many(task.spec(name and OldAction[name]) for name in names)
     with deploy(Action | None):

@@ -287,10 +287,10 @@ def test_dispatch_many_reads_no_row(effects):
     options = {"dedup": "effect:{effect}", "concurrency": "effect:{effect}"}
     with named(get_name, **options) as task:
         with CaptureQueriesContext(connection) as queries:
-            added = Job.objects.dispatch_many(map(task.spec, effects[:10]))
+            added = Job.objects.dispatch_many(map(task.spec, effects[:200]))
         run_jobs()
     assert count_effect_queries(queries) == 0
-    assert [job.wait(0) for job, _ in added] == [row.name for row in effects[:10]]
+    assert [job.wait(0) for job, _ in added] == [row.name for row in effects[:200]]
 
 
 def test_spec_keeps_the_row_that_was_passed(effect):
