@@ -1,4 +1,4 @@
-"""Enforce all that keeps a due job from starting: concurrency, rates, pauses and shares.
+"""Enforce concurrency limits, rate limits, pauses and fair shares.
 
 concurrency.py defines the options. Begin with admission.py.
 

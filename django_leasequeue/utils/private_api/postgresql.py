@@ -59,8 +59,8 @@ def execute_script(driver: Any, sql: str) -> int:
         with driver.cursor() as cursor:
             cursor.execute(sql)
             return cursor.rowcount
-    # A cursor would release the GIL for each statement's result, and each time cause a
-    # switch to another thread. PQexec() releases it once.
+    # A cursor would release the GIL for each statement's result, and each release lets
+    # another thread take over. PQexec() releases it only once.
     with driver.lock:
         result = driver.pgconn.exec_(sql.encode())
         while driver.pgconn.notifies():

@@ -181,9 +181,9 @@ class _PostgreSQLSessionResetter(SessionResetter):
 
     def _discard_session_state(self) -> bool:
         """Discard the session's state, and return whether the session is now clean."""
-        # psycopg may still use the statements that it has prepared. And an unfinished
-        # iterator() closes its cursor when it is garbage collected, so that cursor must
-        # still exist. Then only check whether any are left over, although that is slower.
+        # psycopg may still use the statements that it has prepared, and an unfinished
+        # iterator() closes its cursor when it is garbage collected. In those cases, dropping
+        # all statements and cursors isn't safe, so use the slower check for leftovers.
         prepares = self._initial_driver_options.get("prepare_threshold") is not None
         last_sql = (
             _CHECK_CURSORS_AND_PREPARED_SQL

@@ -141,10 +141,10 @@ class _OutputThreads:
 
     def _should_job_wait_for_log(self) -> bool:
         """Return whether a starting job should wait for queued log records."""
-        # Records at INFO only repeat what the rows say, so a crash may lose them.
-        if self._last_warning.log_line is None and not logger.isEnabledFor(
-            logging.DEBUG
-        ):
+        # INFO records aren't worth a wait: if a crash loses them, the jobs' rows still have
+        # the outcomes. At DEBUG, the queue has this job's own "starts" record.
+        has_unwritten_warning = self._last_warning.log_line is not None
+        if not has_unwritten_warning and not logger.isEnabledFor(logging.DEBUG):
             return False
         # No lock is needed: a miscount only adds or skips one wait.
         if (now := clock.now()) >= self._wait_window_ends_at:

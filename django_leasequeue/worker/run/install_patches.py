@@ -31,5 +31,5 @@ def install_patches_for_test() -> Iterator[None]:
 
 
 def patch_event_loops() -> None:
-    """Install only the patches for asyncio, which last until the open blocks have ended."""
+    """Install the patches for asyncio. Call this inside install_patches(), which undoes them."""
     event_loops.install(get_innermost_block)

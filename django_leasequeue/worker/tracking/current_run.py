@@ -12,11 +12,12 @@ _current_run: ContextVar["Run | None"] = ContextVar("leasequeue_run", default=No
 
 
 def set_current_run(run: "Run | None") -> None:
-    """Assign this context to `run`, whose lease its transactions then renew, or to none."""
+    """Set the run of this thread or coroutine, whose transactions then renew its lease."""
     _current_run.set(run)
 
 
 def get_current_run() -> "Run | None":
+    """Return the run of this thread or coroutine, if any."""
     return _current_run.get()
 
 
