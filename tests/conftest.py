@@ -15,7 +15,7 @@ from django_leasequeue import db
 from django_leasequeue.jobs.actions import selection
 from django_leasequeue.worker import leftover_state
 from django_leasequeue.worker.connections import statement_timeout
-from tests.support import field_counters, token_guard
+from tests.support import field_counters, spread, token_guard
 from tests.support.helpers import REPEAT_FACTOR, new_connection
 from tests.support.helpers import announcement as open_announcement
 from tests.support.processes import WorkerProcess
@@ -87,6 +87,9 @@ def pytest_collection_modifyitems(config, items):
         may_be_slow = item.get_closest_marker("slow") or REPEAT_FACTOR > 1
         if may_be_slow and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_SECONDS))
+    if settings.DATABASE in spread.SERVERS:
+        for item in spread.get_cases_of_other_servers(items, settings.DATABASE):
+            item.add_marker("slow")
 
 
 def deselect_slow_tests(config, items):

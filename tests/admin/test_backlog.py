@@ -26,7 +26,7 @@ from tests.support.job_rows import capture_statements, claim
 from tests.support.many_jobs import insert_copies
 from tests.support.query_plans import capture_query_plans
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 TASKS = f"{JOBS}tasks/"
 HELD = {"blocked": Blocked.AWAITS_SLOT, "concurrency_key": "k", "concurrency_limit": 1}
 IN_LINE = {"blocked": Blocked.AWAITS_TURN_IN_LINE, "limits": [["api", 1, 60]]}

@@ -26,7 +26,7 @@ from tests.support.live_limits import HOUR, dispatch, start
 from tests.support.scheduling import create_schedule
 from tests.tasks import add, fail, record_run
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 DASHBOARD = f"{JOBS}dashboard/"
 # A link whose text is a number, perhaps after a label as in "Failed: 3".

@@ -24,7 +24,7 @@ from tests.admin.pages import JOBS, search_results
 from tests.support.factories import make_worker
 from tests.support.job_rows import claim, temporary_task
 
-pytestmark = [pytest.mark.urls(__name__), pytest.mark.server]
+pytestmark = pytest.mark.urls(__name__)
 
 register_pages(site := admin.AdminSite())
 urlpatterns = [
@@ -185,6 +185,16 @@ def get_command_lines():
             yield from ([name, *words] for words in COMMAND_LINES.get(name, [[]]))
 
 
+@pytest.mark.server
+def test_no_search_finds_the_secret(planted, admin_client):
+    for term in (SECRET, SECRET[:6], f"token={SECRET}", f"args.1:{SECRET}"):
+        assert not search_results(admin_client, term)
+        assert "sign_in" not in run_command("jobs", "list", "--search", term)
+    for name in ("list", "errors"):
+        assert "ValueError" in run_command("jobs", name, "--message", "Bad token")
+        assert "ValueError" not in run_command("jobs", name, "--message", SECRET[:6])
+
+
 def test_secret_is_shown_nowhere(planted, admin_client):
     texts, opened = {}, set()
     for url, response in walk_admin(admin_client):
@@ -195,12 +205,6 @@ def test_secret_is_shown_nowhere(planted, admin_client):
         texts[name] = response.text.replace("<wbr>", "")
     for url in ("health/", "metrics/", "metrics/?format=prometheus"):
         texts[url] = admin_client.get(f"/queue/{url}").text
-    for term in (SECRET, SECRET[:6], f"token={SECRET}", f"args.1:{SECRET}"):
-        assert not search_results(admin_client, term)
-        assert "sign_in" not in run_command("jobs", "list", "--search", term)
-    for name in ("list", "errors"):
-        assert "ValueError" in run_command("jobs", name, "--message", "Bad token")
-        assert "ValueError" not in run_command("jobs", name, "--message", SECRET[:6])
     for job in Job.objects.all():
         texts[f"why() of {job.pk}"] = repr(job.why())
     commands = {}

@@ -23,7 +23,11 @@ from tests.celery.shop.tasks import add
 from tests.support.helpers import DEADLINE, eventually, worker_environment
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db(databases=["default", "other"])]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.spread,
+    pytest.mark.django_db(databases=["default", "other"]),
+]
 committed = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 PONG = {"ok": "pong"}
 

@@ -50,6 +50,7 @@ def terminate_other_sessions(alias="default"):
     return len(sessions)
 
 
+@pytest.mark.spread
 @pytest.mark.parametrize("mode", ["--processes=2", "--in-process"])
 def test_terminated_connections_cause_no_rerun_or_restart(
     worker_process, announcement, mode

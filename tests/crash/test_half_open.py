@@ -48,6 +48,7 @@ def stop_worker(process):
     assert "Traceback" not in process.output
 
 
+@pytest.mark.spread
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 @pytest.mark.preloaded
 def test_outcome_is_stored_although_all_open_connections_are_dead(
@@ -103,6 +104,7 @@ def test_worker_starts_while_database_is_unresponsive_and_recovers(worker_proces
         stop_worker(process)
 
 
+@pytest.mark.spread
 @pytest.mark.preloaded
 def test_run_interrupted_by_outage_is_repeated_without_using_an_attempt(
     start_proxied_worker, announcement

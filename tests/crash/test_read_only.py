@@ -71,6 +71,7 @@ def failover(disposable_server):
     simulated_failover.end()
 
 
+@pytest.mark.spread
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 def test_an_outcome_is_kept_until_it_can_be_written(
     worker_process, disposable_server, failover, announcement, mode

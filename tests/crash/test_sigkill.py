@@ -30,6 +30,7 @@ def stop(process):
     assert process.wait() == 0
 
 
+@pytest.mark.spread
 @pytest.mark.preloaded
 def test_killed_childs_job_runs_again_and_other_child_is_unaffected(
     worker, announcement
@@ -73,6 +74,7 @@ def test_job_killed_while_running_does_not_expire(worker, announcement):
     assert (row(waited)["status"], row(waited)["claims"]) == (Status.CANCELLED, 0)
 
 
+@pytest.mark.spread
 @pytest.mark.preloaded
 def test_killed_childs_job_becomes_pending_without_a_claim(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
@@ -106,6 +108,7 @@ def test_killed_idle_child_is_reaped_and_replaced(worker):
     stop(process)
 
 
+@pytest.mark.spread
 @pytest.mark.preloaded
 def test_children_of_killed_supervisor_stop(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
@@ -129,6 +132,7 @@ def test_children_of_killed_supervisor_stop(worker, announcement):
     assert "The supervisor is gone" in process.output
 
 
+@pytest.mark.spread
 @pytest.mark.preloaded
 def test_orphaned_child_releases_job_after_shutdown_timeout(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job

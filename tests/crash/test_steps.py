@@ -174,6 +174,7 @@ def test_worker_with_expired_lease_records_no_step(worker, announcement):
 
 
 @pytest.mark.server
+@pytest.mark.spread
 @pytest.mark.parametrize("task_name", TASK_NAMES)
 def test_a_step_is_recorded_once_the_database_is_back(
     worker_process, disposable_server, announcement, task_name

@@ -14,7 +14,7 @@ from tests.admin.pages import JOBS, get_job_page, page
 from tests.support.factories import JobFactory
 from tests.support.workflows import dispatch, finish, select, spec, states
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 
 def named_followers(client, action, *jobs):

@@ -399,6 +399,7 @@ def test_action_on_missing_job(admin_client):
 
 
 @pytest.mark.server
+@pytest.mark.spread
 @pytest.mark.parametrize(
     "query", ["", "?o=1", "?status__exact=pending", "?q=add", "?p=2"]
 )

@@ -77,6 +77,7 @@ def test_retry_keeps_the_key_of_a_step_that_timed_out(admin_client, place):
 
 
 @pytest.mark.server
+@pytest.mark.spread
 @pytest.mark.parametrize("place", ["page", "list"])
 @pytest.mark.parametrize("status", ["failed", "cancelled"])
 def test_retry_charges_a_card_once(admin_client, charged, place, status):

@@ -25,7 +25,7 @@ from tests.celery.helpers import get_job, run_all
 from tests.celery.shop.tasks import add, echo, fail, total
 from tests.support.helpers import DEADLINE
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 needs_commits = pytest.mark.django_db(transaction=True)
 
 

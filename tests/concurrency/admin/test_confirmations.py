@@ -97,6 +97,7 @@ def test_every_action_is_covered():
     assert {action for action, *_ in CONFIRMATIONS.values()} == set(JobAdmin.actions)
 
 
+@pytest.mark.spread
 @every_confirmation
 def test_job_that_has_changed_is_skipped(admin_client, action, state, data):
     places = ["page", "selection", "all"]

@@ -115,6 +115,7 @@ def dispatch_jobs(queue, count):
     return {dispatch.job.pk for dispatch in Job.objects.dispatch_many(specs)}
 
 
+@pytest.mark.spread
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 def test_workers_start_no_job_of_paused_queue(worker_process, announcement, mode):
     """Running jobs and other queues continue; resuming starts the waiting jobs."""

@@ -18,7 +18,7 @@ from tests.support.job_rows import capture_statements, claim, ids, temporary_tas
 from tests.support.shares import sweep
 from tests.tasks import add
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 HOUR = 3600
 

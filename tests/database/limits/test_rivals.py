@@ -21,7 +21,7 @@ from django_leasequeue.worker.supervisor.child_pool import ChildPool
 from tests.support.job_rows import WORKER, ids, settle_with_retry
 from tests.tasks import add
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 HOUR = 3600
 A, B = {"concurrency": "a"}, {"concurrency": "b"}

@@ -12,7 +12,7 @@ from django_leasequeue.states import Blocked
 from tests.support.job_rows import capture_statements, claim, ids
 from tests.tasks import add
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 HOUR = 3600
 RATE = Rate("api", 1000, per=HOUR)

@@ -16,7 +16,7 @@ from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.workflows import dispatch, finish, spec, states
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 
 ACTIONS = pytest.mark.parametrize(
     ("command", "traits", "message"),

@@ -15,7 +15,7 @@ from tests.support.factories import make_worker
 from tests.support.job_rows import claim
 from tests.tasks import add, fail
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 
 @pytest.fixture(autouse=True)

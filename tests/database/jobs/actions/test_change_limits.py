@@ -21,7 +21,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, settle_with_retry, temporary_task
 from tests.tasks import add
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 HOUR = 3600
 both_options = pytest.mark.parametrize("option", ["concurrency", "rate"])

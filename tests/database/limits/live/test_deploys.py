@@ -30,7 +30,7 @@ from tests.support.live_limits import (
 )
 from tests.support.workers import options as make_options
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 # The ways to declare a limit, as the options of a task and the settings of its queue.
 KINDS = {

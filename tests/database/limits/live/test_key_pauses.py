@@ -16,7 +16,7 @@ from tests.support.job_rows import WORKER, count_statements, expire, ids, row
 from tests.support.live_limits import HOUR, KINDS, claim_once, dispatch, finish, start
 from tests.tasks import add, record_run
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 each_kind = pytest.mark.parametrize("options", KINDS.values(), ids=KINDS)
 limits = LimitKey.objects

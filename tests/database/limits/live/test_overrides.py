@@ -11,7 +11,7 @@ from django_leasequeue.states import Blocked
 from tests.support.job_rows import ids, row, temporary_task
 from tests.support.live_limits import HOUR, KINDS, claim_once, dispatch, finish, start
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 each_kind = pytest.mark.parametrize("options", KINDS.values(), ids=KINDS)
 limits = LimitKey.objects

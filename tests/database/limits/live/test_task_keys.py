@@ -26,7 +26,7 @@ from tests.support.live_limits import HOUR, claim_once, dispatch, finish, start
 from tests.support.query_plans import capture_query_plans
 from tests.tasks import add, record_run
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.spread]
 
 OWN_LIMITS = {
     "plain": {},

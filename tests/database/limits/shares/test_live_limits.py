@@ -10,7 +10,11 @@ from tests.support.job_rows import capture_statements, claim, ids, settle_with_r
 from tests.support.shares import flood, keys, new_sweeper
 from tests.tasks import add, fail
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.spread,
+    pytest.mark.django_db(transaction=True),
+]
 PAUSED_LIMITS = {
     "slot": {"concurrency": Concurrency("k", 5)},
     "line": {"rate": Rate("k", 1000, per=1)},

@@ -11,7 +11,7 @@ from django.core.exceptions import ObjectDoesNotExist
 from django_leasequeue.models import Job
 from tests.support.long_work import job_of, outcomes
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 DECLINED = "class Declined(OSError): pass\n"
 # Each release's `api` module has the class that the task catches.
 FIRST_RELEASE = {"old": DECLINED, "api": "from .old import Declined"}

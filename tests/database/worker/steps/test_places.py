@@ -14,7 +14,7 @@ from django_leasequeue.testing import moving_clock, run_jobs
 from django_leasequeue.worker.steps import journal
 from tests.support.long_work import finish, job_of, outcomes
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 CALLS = {
     "step": lambda context: context.step("shared", int),
     "atomic step": lambda context: context.atomic_step("shared", int),

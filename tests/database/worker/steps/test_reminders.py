@@ -11,7 +11,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock, run_jobs
 from tests.support.long_work import Service, finish, job_of, outcomes
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from django_leasequeue.models import Job, Step
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
 from tests.support.long_work import Service, finish, job_of, outcomes
 
-pytestmark = [pytest.mark.server, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 NAMES = list("abcde")
 SPELLING = r"from ExceptionGroup\("
 FAULTS = pytest.mark.parametrize(
