@@ -64,7 +64,6 @@ def wait_for_success(process, job):
     eventually(succeeded)
 
 
-@pytest.mark.spread
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
 def test_each_dispatch_wakes_idle_worker(start_idle_worker, mode):
     process = start_idle_worker(mode)

@@ -23,7 +23,7 @@ from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim, temporary_task
 from tests.tasks import add, fail
 
-pytestmark = [pytest.mark.server, pytest.mark.spread]
+pytestmark = pytest.mark.server
 
 HOUR, TASK_KEY = 3600, "task:tests.tasks.add"
 RATE = Rate("k", 1, per=HOUR)

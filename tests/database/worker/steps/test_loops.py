@@ -29,7 +29,7 @@ from tests.support.tasks import long_tasks as tasks
 from tests.support.token_guard import require_lease_token
 from tests.support.workers import expire_leases
 
-pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 loop_tasks = pytest.mark.parametrize(
     "task", [tasks.copy_rows, tasks.acopy_rows], ids=["sync", "async"]
 )

@@ -27,7 +27,7 @@ from tests.support.tasks.long_tasks import DAY
 from tests.support.token_guard import require_lease_token
 from tests.support.workers import expire_leases
 
-pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
+pytestmark = [pytest.mark.server, pytest.mark.django_db]
 sleep_tasks = pytest.mark.parametrize(
     "task", [tasks.sleep, tasks.asleep], ids=["sync", "async"]
 )
