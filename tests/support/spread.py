@@ -18,6 +18,6 @@ def get_cases_of_other_servers(items, server):
             cases_by_test[item.nodeid.partition("[")[0]].append(item)
     for test, cases in cases_by_test.items():
         parts = min(len(cases), len(SERVERS))
-        # Tests that have the same cases give each case to different servers.
+        # Vary the offset, so that a parameter that several tests share reaches more servers.
         part = (SERVERS.index(server) + zlib.crc32(test.encode())) % parts
         yield from (case for index, case in enumerate(cases) if index % parts != part)
