@@ -43,6 +43,23 @@ def test_row_is_current_and_an_event_keeps_its_values(page, mailoutbox, settings
     assert mailoutbox[0].body == "From 4 to 4.50."
 
 
+def test_change_during_the_run_is_indexed_too(page):
+    reindex, update = page.shop.tasks.reindex, page.shop.search.update
+    product = page.shop.models.Product.objects.get(pk=7)
+    Job.objects.all().remove()
+
+    def change_price(sku, name, price):
+        if price != 5:
+            product.price = 5
+            product.save()
+            reindex.dispatch(product)
+
+    update.side_effect = change_price
+    reindex.dispatch(product)
+    run_jobs()
+    assert [call.kwargs["price"] for call in update.mock_calls] == [Decimal("4.50"), 5]
+
+
 def test_files_and_rows_without_an_annotation_are_refused(page):
     for value in (page.shop.models.Product.objects.get(pk=7), io.BytesIO()):
         with pytest.raises(TypeError, match="product_id"):
