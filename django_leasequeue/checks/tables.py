@@ -7,7 +7,7 @@ queue's jobs is inspected.
 import contextlib
 import sys
 from collections.abc import Iterable, Iterator
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from typing import Any, NamedTuple
 
 from django.core.checks import CheckMessage
@@ -21,10 +21,14 @@ from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.job_ids import check_job_ids
 from django_leasequeue.checks.pgpool import check_pgpool
 from django_leasequeue.checks.repairs import check_indexes_and_triggers
+from django_leasequeue.checks.tasks import override_option_functions
 from django_leasequeue.db.queries.bounded_reads import (
     get_distinct_values,
     get_pending_index_ranges,
 )
+from django_leasequeue.jobs.schedules.arguments import get_arguments, get_error_redactor
+from django_leasequeue.jobs.schedules.editing import CODE
+from django_leasequeue.jobs.schedules.firing import prepare_scheduled_job
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
@@ -40,6 +44,8 @@ from django_leasequeue.worker.connections.database_outage import (
 # names and the arguments of pending jobs.
 MAX_REPORTED_TASKS = 20
 TASK_NAME_SAMPLE_SIZE, ARGUMENT_SAMPLE_SIZE = 10_000, 1_000
+# The maximum number of schedules to report, and the number whose jobs are tried.
+_MAX_SCHEDULES, SCHEDULE_SAMPLE_SIZE = 20, 1_000
 # The maximum number of queues to sample, and the number of jobs to read per query.
 _MAX_QUEUES, _BATCH_SIZE = 200, 500
 
@@ -77,17 +83,37 @@ def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
 
 
 def _check_broken_schedules(alias: str) -> Iterator[CheckMessage]:
-    # The table may be missing, which check_tables() reports as W112.
-    with contextlib.suppress(DatabaseError):
-        broken = Schedule.objects.using(alias).filter(enabled=True).exclude(problem="")
-        for schedule in broken.order_by("name")[:20]:
+    # The table may be missing, which check_tables() reports as W112, and
+    # check_settings() reports invalid settings.
+    with contextlib.suppress(DatabaseError, ImproperlyConfigured):
+        for name, problem in islice(_iter_schedule_problems(alias), _MAX_SCHEDULES):
             yield make_check_message(
                 "W114",
-                f"The schedule {schedule.name!r} in {alias!r} can't create jobs: "
-                f"{schedule.problem}",
+                f"The schedule {name!r} in {alias!r} can't create jobs: {problem}",
                 "Fix the schedule where it was defined: in the code, with put(), or in the "
                 "admin.",
             )
+
+
+def _iter_schedule_problems(alias: str) -> Iterator[tuple[str, str]]:
+    """Yield (name, error) for the schedules that have failed, or would with this code."""
+    enabled = Schedule.objects.using(alias).filter(enabled=True).order_by("name")
+    yield from enabled.exclude(problem="").values_list("name", "problem")[
+        :_MAX_SCHEDULES
+    ]
+    # A deploy replaces the schedules that are declared in code, which E205 checks.
+    for schedule in enabled.filter(problem="").exclude(origin=CODE)[
+        :SCHEDULE_SAMPLE_SIZE
+    ]:
+        # An unknown task may belong to another project.
+        if task := registry.find(schedule.task):
+            try:
+                override_option_functions(schedule, task)
+                prepare_scheduled_job(schedule, *get_arguments(schedule), None, {})
+            except ImproperlyConfigured:
+                raise
+            except Exception as error:
+                yield schedule.name, get_error_redactor(schedule).describe(error)
 
 
 def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
