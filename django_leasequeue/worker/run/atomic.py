@@ -33,6 +33,7 @@ from django_leasequeue.worker import leftover_state
 from django_leasequeue.worker.connections import transaction_renewal
 from django_leasequeue.worker.connections.forks import ExitForkedProcesses
 from django_leasequeue.worker.connections.job_connections import JobConnections
+from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import get_redactor, redact_error
 from django_leasequeue.worker.liveness import (
     StallDetectionPause,
@@ -68,6 +69,28 @@ def settle_with_writes(job: ClaimedJob, outcome: Outcome, using: str) -> SettleR
     job.record_run_duration()
     with without_tracing():
         return Job.objects.using(using).settle([(job, outcome)], with_writes=True)[0]
+
+
+def job_row_shows_commit(
+    job: ClaimedJob, context: JobContext, outcome: Outcome
+) -> bool:
+    """Read the job's row to find out whether the task's transaction committed.
+
+    An on_commit() callback normally records the commit, but it is skipped in two
+    cases: the server's response to COMMIT was lost, or an earlier on_commit()
+    callback of this package raised.
+    """
+    if not context.is_settled:
+        return False
+    jobs = Job.objects.using(context.database or router.db_for_write(Job))
+    try:
+        results = classify_unwritten_outcomes(jobs, [(job, outcome)])
+    except Error:
+        # The database is unreachable, so assume a rollback. This is safe: if the
+        # transaction did commit, the later attempt to store a failure finds the
+        # existing outcome and keeps it.
+        return False
+    return results[job].write_status is SettleStatus.WRITTEN
 
 
 class _RollbackRequested(Exception):
@@ -156,7 +179,9 @@ class AtomicTaskRun:
         callback.
         """
         leftover_state.replace_process_if_spoiled(error)
-        if self.context.committed is None and self._job_row_shows_commit():
+        if self.context.committed is None and job_row_shows_commit(
+            self.job, self.context, self.outcome
+        ):
             self._on_commit()
             if db.is_connection_lost(error, connections[self.using]):
                 return  # The commit succeeded, and only the server's response was lost.
@@ -172,25 +197,6 @@ class AtomicTaskRun:
         else:
             self.context.settle_result, self.context.is_settled = None, False
             self.outcome = self._get_outcome_after_rollback(error)
-
-    def _job_row_shows_commit(self) -> bool:
-        """Read the job's row to find out whether the transaction committed.
-
-        An on_commit() callback normally records the commit, but it is skipped in two
-        cases: the server's response to COMMIT was lost, or an earlier on_commit()
-        callback of this package raised.
-        """
-        if not self.context.is_settled:
-            return False
-        jobs = Job.objects.using(self.using)
-        try:
-            results = classify_unwritten_outcomes(jobs, [(self.job, self.outcome)])
-        except Error:
-            # The database is unreachable, so assume a rollback. This is safe: if the
-            # transaction did commit, the later attempt to store a failure finds the
-            # existing outcome and keeps it.
-            return False
-        return results[self.job].write_status is SettleStatus.WRITTEN
 
     def _get_outcome_after_rollback(self, error: BaseException) -> Outcome:
         """Return the outcome of a run whose writes were rolled back by this error."""

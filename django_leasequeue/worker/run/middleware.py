@@ -1,26 +1,20 @@
 """Run the project's job middleware around each run of a task.
 
 The MIDDLEWARE setting lists callables that take the JobContext and return a context
-manager. The context managers are entered in order. They are exited in reverse order,
-and receive the task's exception, if any. Middleware can't change the outcome by raising
-or suppressing an exception.
-
-If middleware leaves a transaction open, the transaction is rolled back and an error is
-logged. For an `async def` task the job also fails, because the worker can't tell
-whether the task or its middleware left the transaction open.
+manager. The context managers behave like nested `with` blocks around the task, except that
+they can't suppress an exception. An exception that they raise counts as the task's.
 """
 
-import asyncio
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from typing import Any, NoReturn
 
 from django.core.signals import setting_changed
-from django.db import DatabaseError
 from django.dispatch import receiver
 
 from django_leasequeue import hooks
 from django_leasequeue.conf import conf
+from django_leasequeue.exceptions import TransactionLeftOpen
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.worker.connections.forks import ExitForkedProcesses
 from django_leasequeue.worker.connections.job_connections import JobConnections
@@ -55,107 +49,122 @@ def get_middleware_stack(
 class MiddlewareStack:
     """A sync and async context manager that applies all middleware to one run.
 
-    Exceptions from middleware are logged, not raised. However, if the worker cancels an
-    async run while its middleware is being entered, the CancelledError propagates.
+    Neither entering nor exiting raises. The runner raises an error from entering in place
+    of calling the task, and gets an error from exiting with pop_exit_error().
     """
 
     __slots__ = (
         "_context",
+        "_exit_error",
+        "_exit_methods",
         "_job",
         "_job_connections",
-        "_middleware_exit_methods",
-        "task_error",
+        "error",
     )
 
     def __init__(self, job: ClaimedJob, context: JobContext) -> None:
         self._job, self._context = job, context
-        #: The exception that the task raised. The runner sets it.
-        self.task_error: BaseException | None = None
-        self._middleware_exit_methods: list[tuple[str, Callable[..., Any]]] = []
+        #: The exception that the middleware exits with. The runner sets that of the task.
+        self.error: BaseException | None = None
+        self._exit_error: BaseException | None = None
+        self._exit_methods: list[Callable[..., Any]] = []
 
     def __enter__(self) -> "MiddlewareStack":
         # Give the middleware its own JobConnections block, so that a
         # transaction that it leaves open isn't blamed on the task.
         self._job_connections = JobConnections().__enter__()
-        for path, factory in load_middleware():
-            try:
+        try:
+            for path, factory in load_middleware():
                 with ExitForkedProcesses():
-                    manager = factory(self._context)
-                    exit_method = manager.__exit__
-                    manager.__enter__()
-            except BaseException as error:
-                self._log_error(path, error)
-            else:
-                self._middleware_exit_methods.append((path, exit_method))
+                    self._enter(path, factory(self._context))
+        except BaseException as error:
+            self.error = error
         return self
 
     def __exit__(self, *_: object) -> None:
-        for path, exit_method in reversed(self._middleware_exit_methods):
+        for exit_method in reversed(self._exit_methods):
             try:
                 with ExitForkedProcesses():
-                    exit_method(*self._get_task_exc_info())
+                    exit_method(*self._get_exc_info())
             except BaseException as error:
-                self._log_error(path, error)
-        # Break the reference cycle: the traceback refers to this object.
-        self.task_error = None
+                self._replace_error(error)
         self._job_connections.__exit__()
         if aliases := self._job_connections.open_transaction_aliases:
-            text = ": middleware left a transaction open on %s. It was rolled back."
-            alias_list = ", ".join(aliases)
-            log_job_message(
-                logger.error, self._job, text, alias_list, databases=aliases
-            )
+            self._report_open_transactions(aliases)
+        # Break the reference cycle: the traceback refers to this object.
+        self.error = None
 
     async def __aenter__(self) -> "MiddlewareStack":
-        for path, factory in load_middleware():
-            try:
+        try:
+            for path, factory in load_middleware():
                 with ExitForkedProcesses():
                     manager = factory(self._context)
                     if hasattr(manager, "__aenter__"):
                         exit_method = manager.__aexit__
                         await manager.__aenter__()
+                        self._exit_methods.append(exit_method)
                     else:
-                        exit_method = manager.__exit__
-                        manager.__enter__()
-            except BaseException as error:
-                if (
-                    isinstance(error, asyncio.CancelledError)
-                    and _is_asyncio_task_cancelled()
-                ):
-                    await self.__aexit__()
-                    raise
-                self._log_error(path, error)
-            else:
-                self._middleware_exit_methods.append((path, exit_method))
+                        self._enter(path, manager)
+        except BaseException as error:
+            self.error = error
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for path, exit_method in reversed(self._middleware_exit_methods):
+        for exit_method in reversed(self._exit_methods):
             try:
                 with ExitForkedProcesses():
-                    result = exit_method(*self._get_task_exc_info())
+                    result = exit_method(*self._get_exc_info())
                     if hasattr(result, "__await__"):
                         await result
             except BaseException as error:
-                self._log_error(path, error)
-        self.task_error = None
+                self._replace_error(error)
+        self.error = None
 
-    def _get_task_exc_info(self) -> tuple[Any, Any, Any]:
-        error = self.task_error
-        if error is None:
+    def raise_entry_error(self) -> NoReturn:
+        """Raise the exception of the middleware that couldn't be entered."""
+        assert self.error is not None
+        raise self.error
+
+    def pop_exit_error(self) -> BaseException | None:
+        """Return the exception that the middleware raised as it exited, if any."""
+        error, self._exit_error = self._exit_error, None
+        return error
+
+    def _enter(self, path: str, manager: Any) -> None:
+        if not hasattr(manager, "__exit__"):
+            raise TypeError(
+                f"The middleware {path} must return a context manager, not "
+                f"{type(manager).__name__}. An async one works only for `async def` tasks."
+            )
+        manager.__enter__()
+        self._exit_methods.append(manager.__exit__)
+
+    def _get_exc_info(self) -> tuple[Any, Any, Any]:
+        if (error := self.error) is None:
             return None, None, None
         return type(error), error, error.__traceback__
 
-    def _log_error(self, path: str, error: BaseException) -> None:
-        if error is self.task_error:
-            return  # Middleware may re-raise the task's own exception.
-        text = ": the middleware %s raised %s, which does not affect the run."
-        if isinstance(error, DatabaseError):
-            text += (
-                " But if the middleware wraps the task in a transaction, the task's writes "
-                "may be lost. Use atomic=True for that."
+    def _replace_error(self, error: BaseException) -> None:
+        if error is self.error:
+            return  # Middleware may re-raise the exception that it has received.
+        if error.__context__ is None:
+            # The exception may be a frozen dataclass.
+            object.__setattr__(error, "__context__", self.error)
+        self.error = self._exit_error = error
+
+    def _report_open_transactions(self, aliases: list[str]) -> None:
+        alias_list = ", ".join(aliases)
+        if self.error is None:
+            self._exit_error = TransactionLeftOpen(
+                f"Middleware left a transaction open on {alias_list}. It was rolled back, so "
+                "what the task wrote in it is lost. Use transaction.atomic() as a context "
+                "manager."
             )
-        log_hook_error(self._job, text, path, error=error, middleware=path)
+        else:
+            text = ": middleware left a transaction open on %s. It was rolled back."
+            log_job_message(
+                logger.error, self._job, text, alias_list, databases=aliases
+            )
 
 
 def log_hook_error(
@@ -167,8 +176,3 @@ def log_hook_error(
     """
     name, redacted = type(error).__name__, redact_error(job, error)
     log_job_message(logger.error, job, text, *args, name, error=redacted, **fields)
-
-
-def _is_asyncio_task_cancelled() -> bool:
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0

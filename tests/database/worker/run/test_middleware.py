@@ -6,14 +6,17 @@ import contextvars
 import gc
 import sys
 import weakref
+from copy import copy
+from unittest import mock
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, transaction
 from django.test import override_settings
 
-from django_leasequeue import Discard
-from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
+from django_leasequeue import Cancel, Discard, Retry, Snooze, run_job
+from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Snoozed, Succeeded
+from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.run import middleware
 from tests.models import Effect
 from tests.support.factories import JobFactory
@@ -201,39 +204,180 @@ def test_async_middleware_wraps_async_task():
     assert EVENTS[1:] == ["waits", ("task", None), "waits ends", "outer ends"]
 
 
-def test_async_middleware_is_skipped_for_sync_task(caplog):
+def test_async_middleware_fails_sync_task():
     with use_middleware("waits", "outer"):
-        assert run_in_thread(succeed) == Succeeded('"x"')
-    assert EVENTS[1:] == [("task", None), "outer ends"]
-    [line] = [r.getMessage() for r in caplog.records if r.exc_info]
-    assert line.startswith("Job 41 ") and f"{__name__}.waits" in line
+        outcome = run_in_thread(succeed)
+    assert f"{__name__}.waits" in outcome.error["message"]
+    assert "only for `async def` tasks" in outcome.error["message"]
+    assert EVENTS == []
 
 
-BROKEN_MIDDLEWARE = [
-    "raises",
-    "raises_before",
-    "raises_after",
-    "exits_after",
-    "breaks_its_connection",
-    "no_manager",
-]
-
-
-@pytest.mark.parametrize("broken", BROKEN_MIDDLEWARE)
+@pytest.mark.parametrize(
+    ("broken", "error_class"),
+    [
+        ("raises", "ValueError"),
+        ("raises_before", "ValueError"),
+        ("no_manager", "TypeError"),
+    ],
+)
 @each_run_mode
-def test_middleware_error_does_not_change_outcome(go, good, bad, broken, caplog):
-    """The error is logged once with the job id, and the other middleware still runs."""
+def test_error_on_entry_fails_the_attempt_without_the_task(
+    go, good, bad, broken, error_class
+):
     with use_middleware("outer", broken, "in_tenant"):
-        assert go(good) == Succeeded('"x"')
-        [record] = [r for r in caplog.records if r.exc_info]
-        assert record.job_id and f"{__name__}.{broken}" in record.getMessage()
-        assert EVENTS[-2:] == ["tenant ends", "outer ends"]
-        caplog.clear()
-        outcome = go(bad)
-        assert isinstance(outcome, Failed)
-        assert outcome.error["exception_class"] == "builtins.KeyError"
-        assert len([r for r in caplog.records if r.exc_info]) <= 1
+        outcome = go(good, max_attempts=2)
+    assert isinstance(outcome, RetryLater) and outcome.counted
+    [_, (_, error), last] = EVENTS
+    assert outcome.error["exception_class"].endswith(type(error).__name__)
+    # In an event loop, Django refuses the transaction of raises_before().
+    assert type(error).__name__ in (error_class, "SynchronousOnlyOperation")
+    assert last == "outer ends"
     assert not connection.in_atomic_block
+
+
+@pytest.mark.parametrize("go", [run_in_thread, run_atomic])
+def test_failed_query_on_entry_fails_the_attempt(go):
+    with use_middleware("breaks_its_connection"):
+        assert go(succeed).error["exception_class"].endswith("DoesNotExist")
+    assert EVENTS == []
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome_class"),
+    [
+        (Retry(5), RetryLater),
+        (Snooze(5), Snoozed),
+        (Discard("no tenant"), Failed),
+        (Cancel("no tenant"), Cancelled),
+    ],
+)
+@each_run_mode
+def test_middleware_can_end_the_run(go, good, bad, error, outcome_class, monkeypatch):
+    @contextlib.contextmanager
+    def translates(context):
+        try:
+            yield
+        except KeyError:
+            raise copy(error) from None
+
+    monkeypatch.setitem(globals(), "raises", mock.Mock(side_effect=copy(error)))
+    monkeypatch.setitem(globals(), "translates", translates)
+    with use_middleware("raises"):
+        assert type(go(good, max_attempts=2)) is outcome_class
+    assert EVENTS == []
+    with use_middleware("translates"):
+        assert type(go(bad, max_attempts=2)) is outcome_class
+
+
+@pytest.mark.parametrize("broken", ["raises_after", "exits_after"])
+@each_run_mode
+def test_error_on_exit_fails_the_attempt_unless_it_has_committed(
+    go, good, bad, broken, caplog
+):
+    with use_middleware("outer", broken, "in_tenant"):
+        outcome = go(good)
+    [_, _, inner, (_, error), last] = EVENTS
+    assert (inner, str(error), last) == ("tenant ends", "after", "outer ends")
+    if go is run_atomic:
+        assert outcome == Succeeded('"x"')
+        [record] = [r for r in caplog.records if r.exc_info]
+        assert record.job_id and "after the commit" in record.getMessage()
+    else:
+        assert isinstance(outcome, Failed) and outcome.raised is error
+
+
+class RaisesOnExit(Swallows):
+    def __exit__(self, kind, error, traceback):
+        raise ValueError("after")
+
+
+@pytest.mark.parametrize("broken", ["raises_after", "RaisesOnExit"])
+@each_run_mode
+def test_error_on_exit_replaces_and_chains_the_task_error(go, good, bad, broken):
+    with use_middleware(broken):
+        outcome = go(bad)
+    assert outcome.error["exception_class"] == "builtins.ValueError"
+    assert "the task's own" in outcome.error["traceback"]
+
+
+class RaisesTheCause(Swallows):
+    def __exit__(self, kind, error, traceback):
+        raise error.__cause__
+
+
+@pytest.mark.parametrize("redact", [None, "card"])
+def test_middleware_can_raise_the_cause_of_the_task_error(redact):
+    def decline(card):
+        raise KeyError from OSError()
+
+    with use_middleware("RaisesTheCause"):
+        outcome = run(decline, "4111-1111", options={"redact": redact})
+    assert outcome.error["exception_class"] == "builtins.OSError"
+
+
+def in_transaction(context):
+    return transaction.atomic()
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("name", ["in_transaction", "leaves_open"])
+def test_job_does_not_succeed_without_its_writes(name, atomic, monkeypatch):
+    def write():
+        write_row()
+        if name == "in_transaction":
+            monkeypatch.setattr(connection, "commit", refuse_commit)
+
+    def refuse_commit():
+        monkeypatch.undo()
+        raise IntegrityError("deferred")
+
+    job = JobFactory(task=TASK_NAME, args=[], max_attempts=2)
+    with use_middleware(name), registered_task(write, atomic=atomic):
+        assert run_job(job.pk) == "to be retried"
+    job.refresh_from_db()
+    assert (job.status, job.attempts, len(job.errors)) == ("pending", 1, 1)
+    assert not Effect.objects.exists()
+
+
+@pytest.mark.django_db
+def test_run_jobs_keeps_the_success_of_an_atomic_task():
+    JobFactory(task=TASK_NAME, args=[])
+    with use_middleware("raises_after"), registered_task(write_row, atomic=True):
+        [ran] = run_jobs()
+    assert (ran.job.status, Effect.objects.count()) == ("succeeded", 1)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_retry_on_exit_reopens_the_step_that_it_names(is_async, monkeypatch):
+    charge = mock.Mock(side_effect=[OSError, 25])
+
+    def bill(context):
+        try:
+            return context.step("charge", charge)
+        except OSError:
+            context.step("report", str)
+            raise KeyError from None
+
+    async def abill(context):
+        try:
+            return await context.astep("charge", charge)
+        except OSError:
+            await context.astep("report", str)
+            raise KeyError from None
+
+    @contextlib.contextmanager
+    def retries(context):
+        try:
+            yield
+        except KeyError as error:
+            raise Retry(1) from error.__context__
+
+    monkeypatch.setitem(globals(), "retries", retries)
+    job = JobFactory(task=TASK_NAME, args=[], max_attempts=2)
+    function = abill if is_async else bill
+    with use_middleware("retries"), registered_task(function, takes_context=True):
+        run_jobs(through=60)
+    assert job.wait(0) == 25
 
 
 @contextlib.contextmanager
@@ -249,13 +393,12 @@ def decline_card(card):
 
 
 @pytest.mark.parametrize("redact", [None, "card"])
-def test_middleware_error_log_is_redacted(redact, caplog):
+def test_middleware_error_is_redacted(redact):
     """Redacted arguments stay hidden when middleware quotes and chains the task's error."""
     with use_middleware("can_not_report"):
-        run(decline_card, "4111-1111", options={"redact": redact})
-    assert [r for r in caplog.records if r.exc_info]
-    assert "no report of" in caplog.text and "in decline_card" in caplog.text
-    assert ("4111" in caplog.text) is (redact is None)
+        text = str(run(decline_card, "4111-1111", options={"redact": redact}).error)
+    assert "no report of" in text and "in decline_card" in text
+    assert ("4111-1111" in text) is (redact is None)
 
 
 @contextlib.contextmanager
@@ -276,7 +419,9 @@ def write_row():
 
 def test_transaction_left_open_by_middleware_is_rolled_back(caplog):
     with use_middleware("leaves_open"):
-        assert run_in_thread(write_row) == Succeeded("null")
+        outcome = run_in_thread(write_row)
+        assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
+        assert run_in_thread(fail).error["exception_class"] == "builtins.KeyError"
     assert "middleware left a transaction open on default" in caplog.text
     assert not connection.in_atomic_block
     assert not Effect.objects.exists()
@@ -336,11 +481,14 @@ def test_middleware_is_skipped_if_task_cannot_be_called():
     assert EVENTS == []
 
 
-def test_cancellation_while_entering_exits_entered_middleware():
+@pytest.mark.parametrize("on_exit", [False, True])
+def test_cancellation_in_middleware_exits_entered_middleware(on_exit):
     entered = []
 
     @contextlib.asynccontextmanager
     async def stuck(context):
+        if on_exit:
+            yield
         entered.append(context)
         await asyncio.Event().wait()
         yield
@@ -360,7 +508,8 @@ def test_cancellation_while_entering_exits_entered_middleware():
             asyncio.run(cancel())
     finally:
         del sys.modules[__name__].stuck
-    assert EVENTS[1:] == ["outer ends"]
+    [*_, (_, error), last] = EVENTS
+    assert (type(error), last) == (asyncio.CancelledError, "outer ends")
 
 
 def test_task_locals_are_freed_without_garbage_collection():
