@@ -96,6 +96,12 @@ def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:
     return bool(queryset.query.distinct_fields)
 
 
+def has_window(queryset: QuerySet[Model, object]) -> bool:
+    """Return whether the queryset selects or filters by a Window, outside of subqueries."""
+    nodes = [*queryset.query.annotation_select.values(), _get_conditions(queryset)]
+    return any(node.contains_over_clause for node in nodes)
+
+
 def get_set_operation(queryset: QuerySet[Model, object]) -> str | None:
     """Return "union", "intersection" or "difference" for a combined queryset, or else None."""
     return queryset.query.combinator

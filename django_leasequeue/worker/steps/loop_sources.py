@@ -25,6 +25,7 @@ from django_leasequeue.utils.private_api.querysets import (
     get_ordering,
     get_set_operation,
     has_distinct_fields,
+    has_window,
     is_reversed,
     is_sliced,
 )
@@ -366,6 +367,11 @@ def _check_queryset(queryset: QuerySet[Model]) -> None:
         problem = f"{operation}(). Use filter(pk__in=...) instead"
     elif has_distinct_fields(queryset):
         problem = "distinct() with fields. Use filter(pk__in=...) instead"
+    elif has_window(queryset):
+        problem = (
+            "a window expression, which would start over in each batch. Pass "
+            "list(queryset), or use filter(pk__in=...) instead"
+        )
     elif is_reversed(queryset):
         problem = "reverse(). Remove that call"
     elif ordering and ordering[0] not in ("pk", pk.name, pk.attname):

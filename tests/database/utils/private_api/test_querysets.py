@@ -67,6 +67,10 @@ def test_queryset_reports_how_it_was_built():
     assert querysets.get_ordering(queues.order_by("name").order_by("-pk")) == ("-pk",)
     assert querysets.is_reversed(queues.reverse().order_by("pk"))
     assert not querysets.is_reversed(queues.order_by("-pk"))
+    window = models.Window(models.Count("pk"))
+    assert querysets.has_window(queues.annotate(n=window))
+    assert querysets.has_window(queues.alias(n=window).filter(n=1))
+    assert not querysets.has_window(queues.annotate(n=models.Count("pk")).filter(n=1))
 
 
 def test_queryset_reports_its_alias_and_results():

@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 from django.contrib.auth.models import Group, User
 from django.db import DatabaseError, connection, models, transaction
+from django.db.models.functions import RowNumber
 from django.test.utils import isolate_apps
 
 from django_leasequeue import Snooze
@@ -326,6 +327,7 @@ def test_position_is_not_applied_to_other_items(first, second):
 
 
 ROWS = Effect.objects.all()
+ROW_NUMBER = models.Window(RowNumber(), order_by="pk")
 
 
 @pytest.mark.parametrize(
@@ -340,12 +342,23 @@ ROWS = Effect.objects.all()
         (ROWS.reverse(), "reverse"),
         (ROWS.order_by("-pk"), "another ordering"),
         (ROWS.values("pk"), "Use only"),
+        (ROWS.annotate(n=ROW_NUMBER), "a window"),
+        (ROWS.annotate(n=ROW_NUMBER + 1), "a window"),
+        (ROWS.alias(n=ROW_NUMBER).filter(n=1), "a window"),
     ],
 )
 def test_items_without_a_stable_position_are_refused(items, message):
     create_rows("a")
     with pytest.raises(JobFailed, match=message):
         visit(items)
+
+
+def test_window_covers_all_rows_of_a_list_or_subquery():
+    create_rows("abc")
+    numbered = ROWS.annotate(n=ROW_NUMBER)
+    assert [item.n for item in visit(list(numbered))] == [1, 2, 3]
+    rest = ROWS.filter(pk__in=numbered.filter(n__gt=1).values("pk"))
+    assert [item.name for item in visit(rest)] == ["b", "c"]
 
 
 def leave_a_transaction_open(context):
