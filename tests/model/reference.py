@@ -864,7 +864,8 @@ class Model:
         for job in selected:
             run_at = updated_copy(job).run_at
             is_delayed = job.status == "pending" and run_at != job.run_at
-            if len(jobs) == 1 and is_delayed and self._expires_before(job, run_at):
+            is_too_late = self.now < self._get_start_deadline(job) <= run_at
+            if len(jobs) == 1 and is_delayed and is_too_late:
                 raise ExpectedError("ValueError")
         return _group_by_result(selected, change)
 
@@ -1074,7 +1075,7 @@ class Model:
                 superseded=job.superseded_by is not None,
                 time_limit=job.timeout and not lease_has_expired,
             )
-        if self._has_expired(job):
+        if self._get_start_deadline(job) <= self.now:
             return {"expired"}
         causes = self._blocking_causes(job)
         if not causes and job.share:
@@ -1085,7 +1086,7 @@ class Model:
         if job.run_at in self._unfinished_waits(job).values():
             causes.discard("due_later")  # The wait explains the due time.
         causes |= self._long_work_causes(job)
-        can_expire = job.expires_at is not None and not job.has_started
+        can_expire = self._get_start_deadline(job) < inf
         return causes | _truthy_names(runs_alone=job.suspect, expires=can_expire)
 
     def _long_work_causes(self, job):
@@ -1873,6 +1874,11 @@ class Model:
             and job.expires_at is not None
             and job.expires_at <= time
         )
+
+    def _get_start_deadline(self, job):
+        """Return a pending job's expiry if its next run is the first or a retry, else inf."""
+        is_retry = job.attempts and (job.name, job.claims + 1) in self.retry_runs
+        return (job.expires_at or inf) if is_retry or not job.has_started else inf
 
     def _has_expired(self, job):
         is_finished = job.finished_at is not None

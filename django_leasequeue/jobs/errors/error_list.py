@@ -51,6 +51,11 @@ def get_last_entry(errors: object) -> ErrorEntry:
     return last if isinstance(last, dict) else {}
 
 
+def awaits_expiring_retry(errors: object, claims: int) -> bool:
+    """Return whether a pending job's next run is a retry that must start before its expiry."""
+    return get_last_entry(errors).get("retry_claim") == claims + 1
+
+
 def _is_same_error(last: object, entry: ErrorEntry) -> bool:
     return (
         isinstance(last, dict)

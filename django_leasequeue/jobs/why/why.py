@@ -18,7 +18,10 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.db.claim_order import due_earlier_condition
-from django_leasequeue.jobs.errors.error_list import UNKNOWN_TASK_CLASS_PATH
+from django_leasequeue.jobs.errors.error_list import (
+    UNKNOWN_TASK_CLASS_PATH,
+    awaits_expiring_retry,
+)
 from django_leasequeue.jobs.rows import events
 from django_leasequeue.jobs.steps.causes import explain_open_steps, explain_waits
 from django_leasequeue.jobs.thread_usage import describe_halt
@@ -175,6 +178,10 @@ def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
     job = diagnostics.job
     if Obstacle.EXPIRED in diagnostics.obstacles:
         return _explain_obstacle(Obstacle.EXPIRED, diagnostics)
+    at = job.expires_at
+    if at and at <= diagnostics.now and awaits_expiring_retry(job.errors, job.claims):
+        sentence = _("It expired at %(at)s, so its retry can't start any more.")
+        return [build_cause_at(CauseKind.EXPIRED, sentence, at)]
     is_due = Obstacle.NOT_DUE not in diagnostics.obstacles
     causes = [
         cause
@@ -244,7 +251,9 @@ def _explain_expired_job(job: Job) -> Cause:
 
 def _explain_upcoming_expiry(job: Job) -> list[Cause]:
     at = job.expires_at
-    if at is None or job.started_at is not None:
+    if at is None or (
+        job.started_at and not awaits_expiring_retry(job.errors, job.claims)
+    ):
         return []
     sentence = _("It expires at %(at)s unless it has started by then.")
     return [build_cause_at(CauseKind.EXPIRES_LATER, sentence, at)]

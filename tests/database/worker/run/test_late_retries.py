@@ -114,3 +114,29 @@ def test_manual_retry_goes_on_with_automatic_retries(dispatch):
     job.retry()
     run_jobs(through=2 * HOUR, raises=False)
     assert get_state(job) == ("succeeded", 2)
+
+
+def test_change_refuses_to_postpone_a_retry_beyond_the_expiry(dispatch):
+    job = dispatch(OSError())
+    run_jobs(raises=False)
+    with pytest.raises(ValueError, match="could never start"):
+        Job.objects.all().change(delay=HOUR)
+    assert Job.objects.all().change(delay=EXPIRES / 2).changed == {job.pk}
+    assert Job.objects.all().change(delay=HOUR, let_expire=True).changed == {job.pk}
+
+
+def test_change_postpones_a_snoozed_retry_beyond_the_expiry(dispatch):
+    job = dispatch(OSError(), Snooze(100))
+    run_jobs(raises=False, through=70)
+    assert Job.objects.all().change(delay=HOUR).changed == {job.pk}
+    run_jobs(through=2 * HOUR)
+    assert get_state(job)[0] == "succeeded"
+
+
+def test_why_names_the_expiry_of_a_retry(dispatch):
+    with moving_clock() as clock:
+        job = dispatch(OSError())
+        run_jobs(raises=False)
+        assert job.why()[-1].kind == "expires"
+        clock.move(HOUR)
+        assert [cause.kind for cause in job.why()] == ["expired"]
