@@ -1,6 +1,7 @@
 """Check the settings of other apps that act on every model. See docs/reference/other_apps.md."""
 
 import os
+import sys
 from typing import Any
 
 from django.apps import apps
@@ -113,5 +114,22 @@ def check_tenant_apps(**kwargs: Any) -> list[CheckMessage]:
             "schema, where no worker looks for them.",
             "List the app only in SHARED_APPS. Once the jobs in the tenants' schemas are no "
             "longer needed, drop the queue's tables there.",
+        )
+    ]
+
+
+@register
+def check_multitenant(**kwargs: Any) -> list[CheckMessage]:
+    """Report that django-multitenant keeps the current tenant in the worker's thread."""
+    # Its models import this module, and the app needn't be in INSTALLED_APPS.
+    is_used = "django_multitenant.utils" in sys.modules
+    if not is_used or getattr(settings, "TENANT_USE_ASGIREF", False):
+        return []
+    return [
+        make_check_message(
+            "E308",
+            "django-multitenant keeps the current tenant in the thread, so the tenant that "
+            "one job sets would reach the next job.",
+            "Set TENANT_USE_ASGIREF = True.",
         )
     ]

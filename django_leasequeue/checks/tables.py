@@ -74,8 +74,8 @@ def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
             "W112",
             f"Database {alias!r} has no table {' and no '.join(missing_tables)}, "
             "though it is marked as migrated.",
-            "Restore it, or run 'manage.py migrate leasequeue zero --fake' and then "
-            "'manage.py migrate'.",
+            "Restore it. Only if all the queue's tables are gone, run "
+            "'manage.py migrate leasequeue zero --fake' and then 'manage.py migrate'.",
         )
     # check_settings() reports invalid settings.
     with contextlib.suppress(ImproperlyConfigured):

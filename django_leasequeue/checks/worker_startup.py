@@ -15,6 +15,7 @@ from django_leasequeue.checks import BlockingWarning, get_concrete_models
 from django_leasequeue.checks.databases import (
     check_charsets,
     check_column_collations,
+    check_storage_engine,
     check_transaction_mode,
 )
 from django_leasequeue.checks.job_ids import check_job_ids
@@ -67,7 +68,9 @@ def _check_server(connection: Any) -> Iterator[CheckMessage]:
     yield from check_group_replication(connection)
     yield from check_pgpool(connection)
     models = get_concrete_models()
-    yield from check_charsets(connection, [model._meta.db_table for model in models])
+    tables = [model._meta.db_table for model in models]
+    yield from check_charsets(connection, tables)
+    yield from check_storage_engine(connection, tables)
     yield from check_column_collations(connection, models)
     yield from check_job_ids(connection.alias)
     # Each table takes several queries, so skip those that have only plain indexes.

@@ -68,6 +68,12 @@ def inexact_collation():
     )
 
 
+def table_without_transactions():
+    require("mysql")
+    sql = "ALTER TABLE leasequeue_expiry ENGINE={}"
+    return altered(sql.format("MyISAM"), sql.format("InnoDB"))
+
+
 def in_group(single_primary_mode, consistency):
     group = {"single_primary_mode": single_primary_mode, "consistency": consistency}
     return mock.patch.object(servers, "get_group_settings", return_value=group)
@@ -163,3 +169,8 @@ def test_check_of_the_triggers_looks_up_their_schema_only_once():
         return sum("regnamespace" in query["sql"] for query in queries)
 
     assert count_lookups([Job, Schedule]) == count_lookups([Job]) > 0
+
+
+def test_table_without_transactions_stops_the_worker():
+    with table_without_transactions(), pytest.raises(CommandError, match="E102"):
+        call_command("runjobs", "--drain", "--in-process")

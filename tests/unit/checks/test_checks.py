@@ -27,6 +27,7 @@ from django_leasequeue.checks.databases import (
 )
 from django_leasequeue.checks.other_apps import (
     check_celery_bridge_is_installed,
+    check_multitenant,
     check_tenant_apps,
 )
 from django_leasequeue.checks.routers import check_atomic_task_databases
@@ -721,6 +722,14 @@ def test_e306_job_table_for_each_tenant(settings):
     assert check_tenant_apps() == []
     settings.TENANT_APPS = ["shop", "django_leasequeue"]
     assert check_ids(check_tenant_apps()) == ["E306"]
+
+
+def test_e308_tenant_is_kept_in_the_thread(settings, monkeypatch):
+    assert check_multitenant() == []
+    monkeypatch.setitem(sys.modules, "django_multitenant.utils", SimpleNamespace())
+    assert check_ids(check_multitenant()) == ["E308"]
+    settings.TENANT_USE_ASGIREF = True
+    assert check_multitenant() == []
 
 
 def test_empty_default_database(databases, settings):
