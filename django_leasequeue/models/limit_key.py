@@ -127,9 +127,9 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
         return await sync_to_async(self.reset)(key, per, by=by)
 
     def _get_job_queryset(self, key: TaskLike) -> models.QuerySet[Job]:
-        """Return the jobs of the key's database. A task follows the router of its queue."""
-        queue = changes.find_queue(key)
-        rows = self._get_queryset_for_queues([queue] if queue else [])
+        """Return the jobs of the key's database. A key follows the router of its queues."""
+        advice = "Each has its own limits, so name one with LimitKey.objects.using()."
+        rows = self._get_queryset_for_queues(changes.iter_queues(key), advice)
         return models.QuerySet(Job, using=rows.db)
 
 

@@ -6,6 +6,7 @@ change that may let jobs start also sets `wake_at`, and leaves the rest to the w
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -61,11 +62,15 @@ def resolve_key(key: object) -> dict[str, str]:
     return {get_task_key(each): each for each in get_task_names(name)}
 
 
-def find_queue(key: object) -> str | None:
-    """Return the queue of a registered task, or None for any other key."""
-    name = next(iter(resolve_key(key).values()))
-    task = registry.find(name) if name else None
-    return task.queue if task else None
+def iter_queues(key: object) -> Iterator[str]:
+    """Yield the queue of a registered task, or the queues whose code declares a key."""
+    (name, task_name), *_ = resolve_key(key).items()
+    if not task_name:
+        for queue, limit in periods.get_queues_and_templates():
+            if periods.can_produce(limit.key, name):
+                yield queue
+    elif task := registry.find(task_name):
+        yield task.queue
 
 
 def choose_period(

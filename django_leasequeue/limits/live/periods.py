@@ -100,19 +100,24 @@ def find_used_periods(rows: QuerySet[Job], key: str) -> set[float | None]:
 
 def get_limit_templates() -> list[Limit]:
     """Return the limits that tasks and settings declare, with format strings as keys."""
+    return [limit for _, limit in get_queues_and_templates()]
+
+
+def get_queues_and_templates() -> list[tuple[str, Limit]]:
+    """Like get_limit_templates(), but pair each limit with the queue of its jobs."""
     # A module that can't be imported must not keep an operator from changing a limit.
     with suppress(Exception):
         registry.autodiscover()
     limits = [
-        limit._replace(key=limit.key.replace("{", "{{").replace("}", "}}"))
+        (queue, limit._replace(key=limit.key.replace("{", "{{").replace("}", "}}")))
         for queue in get_raw_queue_settings()
         for limit in conf.limits(queue)
     ]
     for task in map(registry.get, registry.get_task_names()):
         # A task's function may give the same key another limit.
         if not task.computed_limit_options:
-            limits += map(Limit.from_option, task.concurrency_keys)
-            limits += map(Limit.from_option, task.rates)
+            for options in (task.concurrency_keys, task.rates):
+                limits += [(task.queue, Limit.from_option(each)) for each in options]
     return limits
 
 

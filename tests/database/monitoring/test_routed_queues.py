@@ -46,6 +46,8 @@ def run(*args):
         (["--queue=mail"], ["other: Queue 'mail'"]),
         (BOTH, ["Queue 'default'", "other: Queue 'mail'"]),
         ([*BOTH, "--database=default"], ["Queue 'default'"]),
+        ([], ["Queue 'default'", "other: Queue 'mail'"]),
+        (["--database=default"], ["Queue 'default'"]),
     ],
 )
 def test_checkjobs_checks_each_queue_in_its_database(args, subjects):
@@ -146,3 +148,23 @@ def test_pause_of_a_task_follows_its_queue():
     assert not LimitKey.objects.exists()
     assert run("jobs", "limits", "--resume=task:send", "--database=other")[0] == 0
     assert not LimitKey.objects.using("other").paused().exists()
+
+
+@pytest.mark.parametrize("key", ["smtp:7", "queue:mail"])
+def test_pause_of_a_declared_key_follows_its_queue(key, settings):
+    settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": 2}}}
+    with temporary_task(lambda n: None, name="t", queue="mail", concurrency="smtp:{n}"):
+        assert run("jobs", "limits", f"--pause={key}")[0] == 2
+        assert LimitKey.objects.pause(key)
+    assert LimitKey.objects.using("other").paused().exists()
+    assert not LimitKey.objects.exists()
+
+
+def test_pause_of_a_key_in_two_databases_must_name_one():
+    with (
+        temporary_task(lambda: None, name="a", queue="mail", concurrency="smtp"),
+        temporary_task(lambda: None, name="b", concurrency="smtp"),
+    ):
+        with pytest.raises(ValueError, match=r"LimitKey\.objects\.using"):
+            LimitKey.objects.pause("smtp")
+        assert LimitKey.objects.using("default").pause("smtp")
