@@ -120,7 +120,7 @@ def register_task(
     the job waits for a deploy as if the task weren't registered.
 
     `sender` replaces the plain dispatch when a user starts the task by hand. See
-    TaskSender for its interface.
+    `django_leasequeue.tasks.options.TaskSender` for its interface.
 
     `before_outcome(context, failure)` follows each run of a sync task without `atomic`.
     `failure` is an EndedRun if the job is about to fail, even from a crash or a timeout,

@@ -86,7 +86,7 @@ TERMINATION_WARNING = gettext_noop(
     "Terminating a running job replaces its worker process, as a deploy does, unless "
     "cancelling an async job's coroutine is enough. The other jobs "
     "in a replaced process get the shutdown timeout to finish, and are then interrupted and run "
-    "again. Celery tasks without acks_late, and tasks that refuse to be redelivered, fail "
+    "again. Celery tasks without acks_late, and tasks with max_recoveries=0, fail "
     "instead. The worker tries to cancel a terminated job's query, but it may still commit."
 )
 RETRY = Action(

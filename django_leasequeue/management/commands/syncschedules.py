@@ -47,13 +47,14 @@ class Command(StrictOptionsCommand):
         TerminalWriter(self.stdout).write_text(
             "\n".join(summary_lines) or "No changes detected.", lines=True
         )
-        for name in sorted(result.busy):
-            self.stderr.write(
-                f"Another process is changing the schedule {name}. Run this command again."
-            )
         if result.clashing:
             raise CommandError(
                 "These schedules were created in the admin or by put(), so their declarations "
                 f"in the code are ignored: {', '.join(sorted(result.clashing))}. Remove them "
                 "with `jobs schedules remove`, or declare other names."
+            )
+        if result.busy:
+            raise CommandError(
+                f"Another process is changing these schedules: {', '.join(sorted(result.busy))}. "
+                "Run this command again."
             )

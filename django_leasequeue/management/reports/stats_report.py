@@ -129,8 +129,9 @@ def show_stats(context: CommandContext) -> str | None:
         when = f"from {format_local_time(since)} to {format_local_time(until)}"
     task = options["task"]
     if task is not None:
+        names = get_task_name_and_aliases(task)
         stats = replace(
-            stats, failures=[one for one in stats.failures if one.task == task]
+            stats, failures=[one for one in stats.failures if one.task in names]
         )
     history = read_task_history(
         context.database, PERIODS[options["period"]], task, options["queue"]

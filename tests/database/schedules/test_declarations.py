@@ -11,6 +11,7 @@ from django.db.models import F
 
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.management.commands import syncschedules
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.schedules import declare, lines
@@ -248,6 +249,15 @@ def test_syncschedules_command(set_declared, capsys):
     )
     with lost, pytest.raises(CommandError, match="'default': gone"):
         call_command("syncschedules")
+
+
+def test_syncschedules_fails_if_a_schedule_was_locked():
+    result = declare("default")._replace(busy=["s"])
+    with (
+        mock.patch.object(syncschedules, "declare", return_value=result),
+        pytest.raises(CommandError, match="is changing these schedules: s"),
+    ):
+        call_command("syncschedules", stdout=io.StringIO())
 
 
 def test_the_command_escapes_a_name_that_stdout_cannot_encode(set_declared):

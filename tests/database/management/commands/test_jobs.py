@@ -802,6 +802,13 @@ def test_stats(jobs):
     assert [queue["name"] for queue in data["queues"]] == ["held", "mail"]
 
 
+def test_stats_of_a_task_count_the_failures_under_its_alias(jobs):
+    JobFactory(failed=True, task="old")
+    JobFactory(failed=True, task="another")
+    with temporary_task(lambda: None, name="new", aliases=["old"]):
+        assert "Failed within 1 hour: 1 job." in jobs("stats", "--task=new").out
+
+
 def test_stats_count_failures_between_two_times(jobs):
     for hours in (0, 5, 5, 30):
         JobFactory(failed=True, finished_at=DatabaseNow(-3600 * hours - 1))
