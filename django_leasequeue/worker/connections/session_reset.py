@@ -2,7 +2,7 @@
 
 PostgreSQL, MySQL and MariaDB can reset a session on the server. SQLite can't, so its
 connection is only reused if SQLite's parser has reported no statement that changes the
-session.
+session, and if no statement is unfinished.
 
 No SQL text is inspected. So it doesn't matter whether the session was changed by a
 statement, a function, a trigger or directly through the driver.
@@ -345,7 +345,8 @@ class _SQLiteSessionResetter(SessionResetter):
 
     def prepare_for_reuse(self) -> bool:
         self._is_setup_complete = False
-        return True
+        # Don't test this at the reset, when a traceback still has the task's iterators.
+        return not self._is_reading()
 
     def mark_setup_complete(self) -> None:
         self._is_setup_complete = True
@@ -353,6 +354,19 @@ class _SQLiteSessionResetter(SessionResetter):
     def _reset_server_session(self) -> bool:
         is_watched = self._is_setup_complete and self._authorizer_weakref() is not None
         return is_watched and not self._has_session_state
+
+    def _is_reading(self) -> bool:
+        """Return whether an unfinished iterator() holds the connection at an old snapshot.
+
+        An interrupt only takes effect while a statement is unfinished. This test breaks
+        the iterator, but unlike has_unfinished_iterator(), it causes no checkpoint.
+        """
+        self.driver.interrupt()
+        try:
+            self.driver.execute("SELECT 1").close()
+        except sqlite3.OperationalError:
+            return True
+        return False
 
     def _detect_session_state_change(
         self, action: int, name: Any, value: Any, database: Any, trigger: Any

@@ -428,6 +428,36 @@ def test_an_unfinished_iterator_does_not_break_the_next_job():
     get_driver_connections(start, collect)
 
 
+@sqlite
+def test_an_unfinished_read_does_not_outdate_the_next_job():
+    Effect.objects.bulk_create(Effect(name=name) for name in "abc")
+    cursors, counts = [], []
+
+    def start():
+        # This is the cursor of an iterator(), which raises if it outlives its connection.
+        cursors.append(connection.cursor().execute("SELECT * FROM tests_effect"))
+        in_worker(write)
+
+    get_driver_connections(start, lambda: counts.append(Effect.objects.count()))
+    cursors.clear()
+    assert counts == [4]
+
+
+@sqlite
+def test_connection_is_reused_after_a_failure_with_a_local_iterator():
+    Effect.objects.bulk_create(Effect(name=name) for name in "abc")
+    drivers = []
+
+    def fail():
+        rows = Effect.objects.iterator(chunk_size=1)
+        next(rows)
+        drivers.append(connection.connection)
+        raise ValueError
+
+    in_worker(lambda: [run(fail), run(fail)])
+    assert drivers[0] is drivers[1]
+
+
 @postgresql
 def test_postgresql_options_apply_to_each_job(options):
     from django.db.backends.postgresql.psycopg_any import IsolationLevel
