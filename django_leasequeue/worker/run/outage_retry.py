@@ -37,7 +37,8 @@ def retry_during_outage(context: JobContext, function: Callable[[], T]) -> T:
             failures += 1
             if failures == 2:  # A single conflict or stale connection is routine.
                 text = "Job %s is waiting for its database after %s."
-                logger.warning(text, context.job_id, type(error).__name__)
+                extra = {"job_id": context.job_id}
+                logger.warning(text, context.job_id, type(error).__name__, extra=extra)
         time.sleep(pause)
         pause = min(pause * 2, _MAX_PAUSE_SECONDS)
 

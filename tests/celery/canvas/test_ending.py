@@ -201,7 +201,8 @@ def test_failure_in_a_chord_waits_out_an_outage(celery_task, monkeypatch, caplog
     with connection.execute_wrapper(refuse):
         run_all(through=30)
     assert (started, sleep.call_count, get_echoes()) == ([True], 20, ["errback"])
-    assert caplog.text.count("is waiting for its database") == 1
+    [record] = [r for r in caplog.records if "waiting for its database" in r.message]
+    assert record.job_id == Job.objects.get(task=work.name).pk
 
 
 @needs_commits
