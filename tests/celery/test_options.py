@@ -380,6 +380,18 @@ def test_waiting_chain_of_a_converted_task_is_reported(celery_task, convert, cap
 
     (error,) = [record for record in caplog.records if record.levelname == "ERROR"]
     assert f"Job {first.pk} belongs to a Celery canvas" in error.getMessage()
+    assert error.job_id == first.pk
+
+
+@pytest.mark.parametrize("function", [lambda card, **kwargs: card, lambda card: card])
+def test_converted_task_refuses_a_serialized_body(celery_task, convert, function):
+    sync = celery_task(name="sync")(synchronise)
+    result = sync.apply_async(["4111"], argsrepr="(card,)")
+
+    with convert("sync", function):
+        assert set(run_all()) <= {"to be retried", "failed"}
+
+    assert "Keep a Celery task of that name" in get_job(result).errors[0]["message"]
 
 
 # Reports
