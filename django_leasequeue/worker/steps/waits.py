@@ -86,13 +86,15 @@ def _advance(steps: StepRunner, wait: Wait) -> WaitGenerator:
         earlier = [] if signal is None else steps.errors.get_earlier()
         yield from steps.synchronize()
         steps.errors.make_final(earlier, stored_name)
-        timeouts = 0 if signal is None else _replay_timeout(steps, signal, stored_name)
+        timeouts = 0 if signal is None else _replay_timeout(steps, wait, stored_name)
         if timeouts:
             stored_name = get_repeated_wait_name(wait.name, timeouts)
         record = yield from journal.find(stored_name, wait.kind)
         if record is not None and record.ended_at is not None:
             return (yield from journal.read_result(record))
         details = steps.describe_call(earlier)
+        if wait.remind:
+            details["reminds"] = True
         sleep = partial(advance_sleep, wake_at=record and record.wake_at)
         step: StepState = yield from steps.queries.write(
             sleep if signal is None else advance_wait, stored_name, until, details
@@ -145,12 +147,12 @@ def _fail_on_error(steps: StepRunner) -> Iterator[None]:
         raise
 
 
-def _replay_timeout(steps: StepRunner, signal: str, stored_name: str) -> int:
+def _replay_timeout(steps: StepRunner, wait: Wait, stored_name: str) -> int:
     """Raise SignalTimeout if this wait has timed out in an earlier run.
 
     Otherwise return the number of earlier waits for the signal, which have all timed out.
     """
-    journal, place = steps.journal, steps.scopes.get_place()
+    signal, journal, place = wait.name, steps.journal, steps.scopes.get_place()
     timeouts = journal.timeouts[signal]
     # A late answer for one item must not reach the next.
     if timeouts and (other_item := journal.get_other_item(timeouts[len(timeouts)])):
@@ -164,6 +166,13 @@ def _replay_timeout(steps: StepRunner, signal: str, stored_name: str) -> int:
             for step, call in record.place.items()
         )
         if not is_from_earlier_call and not journal.get_other_place(record):
+            if wait.remind and "reminds" not in (record.details or {}):
+                # That may have been only the first of several waits that this one replaces.
+                raise steps.refuse(
+                    stored_name,
+                    "it has timed out before it had `remind`, so the task would ignore a "
+                    "later signal. Keep the old code until such jobs have finished",
+                )
             raise SignalTimeout(steps.job.id, signal)
     return len(timeouts)
 

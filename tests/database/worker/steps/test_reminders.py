@@ -9,7 +9,7 @@ import pytest
 from django_leasequeue.exceptions import JobFailed, SignalRefused, SignalTimeout
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock, run_jobs
-from tests.support.long_work import Service, finish, job_of, outcomes
+from tests.support.long_work import Service, finish, job_of, outcomes, run_until_failure
 
 pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 
@@ -156,3 +156,39 @@ def test_invalid_reminder_fails_before_the_wait_begins(options, message):
         assert outcomes(raises=False) == ["failed"]
     job.refresh_from_db()
     assert message in job.errors[-1]["message"] and not job.steps.exists()
+
+
+def test_wait_with_reminders_does_not_replay_the_timeout_of_a_plain_wait():
+    def wait_twice(context):
+        with suppress(SignalTimeout):
+            return context.wait_for("ok", 300)
+        return context.wait_for("ok", 700)
+
+    def wait_once(context):
+        with suppress(SignalTimeout):
+            return wait(Service())(context)
+
+    code = [wait_twice]
+    with job_of(lambda context: code[-1](context)) as job:
+        run_jobs(through=350)
+        job.signal("ok", "yes")
+        code.append(wait_once)
+        assert "timed out before it had `remind`" in run_until_failure()
+        code.pop()
+        job.retry()
+        run_jobs()
+    assert job.wait(0) == "yes"
+
+
+def test_open_wait_can_gain_reminders():
+    reminders = {}
+
+    def task(context):
+        with suppress(SignalTimeout):
+            context.wait_for("ok", 300, **reminders)
+        context.sleep("later", 100)
+
+    with job_of(task):
+        run_jobs()
+        reminders.update(remind=list, remind_every=200)
+        assert outcomes(through=500)[-1] == "succeeded"
