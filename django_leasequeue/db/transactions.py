@@ -48,7 +48,7 @@ def read_committed_transaction(using: str) -> Iterator[None]:
         connection.connection
     ):
         with (
-            _begin_with_read_committed(connection.connection) as restore,
+            _begin_with_read_committed(connection) as restore,
             transaction.atomic(using=using),
         ):
             # Restore the level before other on_commit() callbacks run, as they may
@@ -71,12 +71,13 @@ def _can_set_isolation_level_in_begin(driver: Any) -> bool:
 
 
 @contextmanager
-def _begin_with_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
+def _begin_with_read_committed(connection: Any) -> Iterator[Callable[[], None]]:
     """Make psycopg include READ COMMITTED in its next BEGIN, which saves a round trip.
 
     Yield a function that restores the previous level. Call it once the transaction has
     ended.
     """
+    driver = connection.connection
     previous_level = driver.isolation_level
 
     def restore() -> None:
@@ -84,7 +85,8 @@ def _begin_with_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
         with suppress(driver.Error):
             driver.isolation_level = previous_level
 
-    driver.isolation_level = 2  # psycopg's IsolationLevel.READ_COMMITTED
+    with connection.wrap_database_errors:
+        driver.isolation_level = 2  # psycopg's IsolationLevel.READ_COMMITTED
     try:
         yield restore
     finally:

@@ -61,7 +61,6 @@ from django_leasequeue.worker.reporting.log import (
 from django_leasequeue.worker.run.connection_threads import QueueThreadPool
 from django_leasequeue.worker.run.lifecycle import parse_arguments
 from django_leasequeue.worker.run.log_capture import LoggingForJob
-from django_leasequeue.worker.run.middleware import log_hook_error
 from django_leasequeue.worker.run.runs import KilledRun, Run
 from django_leasequeue.worker.run.stored_runs import load_killed_run
 
@@ -565,3 +564,14 @@ def _log_receiver_error(
 ) -> None:
     text = ": in %s, %s raised %s; the job is not affected."
     log_hook_error(job, text, name, receiver_name, error=error, signal=name)
+
+
+def log_hook_error(
+    job: ClaimedJob, text: str, *args: str, error: BaseException, **fields: str
+) -> None:
+    """Log the redacted error of middleware, a callback or a receiver.
+
+    The last placeholder in `text` gets the name of the error's class.
+    """
+    name, redacted = type(error).__name__, redact_error(job, error)
+    log_job_message(logger.error, job, text, *args, name, error=redacted, **fields)

@@ -6,6 +6,7 @@ they can't suppress an exception. An exception that they raise counts as the tas
 """
 
 from collections.abc import Callable
+from dataclasses import FrozenInstanceError, is_dataclass
 from functools import lru_cache
 from typing import Any, NoReturn
 
@@ -19,7 +20,6 @@ from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.worker.connections.forks import ExitForkedProcesses
 from django_leasequeue.worker.connections.job_connections import JobConnections
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 
 
@@ -147,6 +147,8 @@ class MiddlewareStack:
     def _replace_error(self, error: BaseException) -> None:
         if error is self.error:
             return  # Middleware may re-raise the exception that it has received.
+        if isinstance(error, FrozenInstanceError) and is_dataclass(self.error):
+            return  # @contextmanager fails to re-raise an exception that is frozen.
         if error.__context__ is None:
             # The exception may be a frozen dataclass.
             object.__setattr__(error, "__context__", self.error)
@@ -165,14 +167,3 @@ class MiddlewareStack:
             log_job_message(
                 logger.error, self._job, text, alias_list, databases=aliases
             )
-
-
-def log_hook_error(
-    job: ClaimedJob, text: str, *args: str, error: BaseException, **fields: str
-) -> None:
-    """Log the redacted error of middleware, a callback or a receiver.
-
-    The last placeholder in `text` gets the name of the error's class.
-    """
-    name, redacted = type(error).__name__, redact_error(job, error)
-    log_job_message(logger.error, job, text, *args, name, error=redacted, **fields)

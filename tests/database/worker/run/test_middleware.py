@@ -7,11 +7,12 @@ import gc
 import sys
 import weakref
 from copy import copy
+from dataclasses import dataclass
 from unittest import mock
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import IntegrityError, connection, transaction
+from django.db import Error, IntegrityError, connection, transaction
 from django.test import override_settings
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze, run_job
@@ -229,8 +230,10 @@ def test_error_on_entry_fails_the_attempt_without_the_task(
     assert isinstance(outcome, RetryLater) and outcome.counted
     [_, (_, error), last] = EVENTS
     assert outcome.error["exception_class"].endswith(type(error).__name__)
-    # In an event loop, Django refuses the transaction of raises_before().
-    assert type(error).__name__ in (error_class, "SynchronousOnlyOperation")
+    if broken == "raises_before" and good is async_succeed:
+        # Django refuses its transaction in an event loop.
+        error_class = "SynchronousOnlyOperation"
+    assert type(error).__name__ == error_class
     assert last == "outer ends"
     assert not connection.in_atomic_block
 
@@ -399,6 +402,63 @@ def test_middleware_error_is_redacted(redact):
         text = str(run(decline_card, "4111-1111", options={"redact": redact}).error)
     assert "no report of" in text and "in decline_card" in text
     assert ("4111-1111" in text) is (redact is None)
+
+
+@contextlib.contextmanager
+def quotes_a_card(context):
+    yield
+    raise RuntimeError("no report of " + "-".join(["4111", "1111"]))
+
+
+@pytest.mark.parametrize("redact", [None, "card"])
+def test_logged_error_after_the_commit_is_redacted(redact, caplog):
+    JobFactory(task=TASK_NAME, args=["4111-1111"])
+    with (
+        use_middleware("quotes_a_card"),
+        registered_task(lambda card: None, atomic=True, redact=redact),
+    ):
+        run_jobs()
+    assert "no report of" in caplog.text
+    assert ("4111-1111" in caplog.text) is (redact is None)
+
+
+@dataclass(frozen=True)
+class Declined(Exception):
+    code: int
+
+
+def test_frozen_exception_passes_through_a_generator():
+    def decline():
+        raise Declined(1)
+
+    with use_middleware("in_tenant"):
+        assert run(decline).error["exception_class"].endswith("Declined")
+
+
+@contextlib.contextmanager
+def loses_its_connection(context):
+    with contextlib.suppress(Error), connection.cursor() as cursor:
+        cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+    yield
+
+
+@contextlib.contextmanager
+def queries(context):
+    Effect.objects.count()
+    yield
+
+
+@pytest.mark.server
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="Uses PostgreSQL")
+@pytest.mark.parametrize("inner", ["queries", "in_tenant"])
+def test_outage_on_entry_uses_no_attempt_of_an_atomic_task(inner):
+    JobFactory(task=TASK_NAME, args=[], max_attempts=1)
+    job = claim()
+    context = make_context(job)
+    context.database = "default"
+    with use_middleware("loses_its_connection", inner):
+        outcome = run(succeed, job=job, context=context, options={"atomic": True})
+    assert isinstance(outcome, RetryLater) and not outcome.counted
 
 
 @contextlib.contextmanager
