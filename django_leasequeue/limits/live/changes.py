@@ -63,12 +63,16 @@ def resolve_key(key: object) -> dict[str, str]:
 
 
 def iter_queues(key: object) -> Iterator[str]:
-    """Yield the queue of a registered task, or the queues whose code declares a key."""
+    """Yield the queue of a registered task, or the queues whose code may give jobs a key."""
     (name, task_name), *_ = resolve_key(key).items()
     if not task_name:
         for queue, limit in periods.get_queues_and_templates():
             if periods.can_produce(limit.key, name):
                 yield queue
+        # A function may return any key.
+        for each in map(registry.get, registry.get_task_names()):
+            if each.computed_limit_options:
+                yield each.queue
     elif task := registry.find(task_name):
         yield task.queue
 

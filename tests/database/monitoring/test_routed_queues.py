@@ -160,10 +160,11 @@ def test_pause_of_a_declared_key_follows_its_queue(key, settings):
     assert not LimitKey.objects.exists()
 
 
-def test_pause_of_a_key_in_two_databases_must_name_one():
+@pytest.mark.parametrize("concurrency", ["smtp", lambda: "smtp"])
+def test_pause_of_a_key_in_two_databases_must_name_one(concurrency):
     with (
         temporary_task(lambda: None, name="a", queue="mail", concurrency="smtp"),
-        temporary_task(lambda: None, name="b", concurrency="smtp"),
+        temporary_task(lambda: None, name="b", concurrency=concurrency),
     ):
         with pytest.raises(ValueError, match=r"LimitKey\.objects\.using"):
             LimitKey.objects.pause("smtp")
