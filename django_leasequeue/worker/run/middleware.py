@@ -147,7 +147,7 @@ class MiddlewareStack:
     def _replace_error(self, error: BaseException) -> None:
         if error is self.error:
             return  # Middleware may re-raise the exception that it has received.
-        if isinstance(error, FrozenInstanceError) and is_dataclass(self.error):
+        if isinstance(error, FrozenInstanceError) and is_dataclass(type(self.error)):
             return  # @contextmanager fails to re-raise an exception that is frozen.
         if error.__context__ is None:
             # The exception may be a frozen dataclass.
