@@ -76,8 +76,9 @@ def create_other_states(queue, worker):
 
 def fill_table(is_claimed):
     """Create jobs in every state. Unless `is_claimed`, no worker has met the pauses yet."""
-    worker = make_worker()
-    make_worker(name="mail only", queues=["mail"])
+    # These workers stay live even if the test takes more than a minute.
+    worker = make_worker(last_seen_at=DatabaseNow(HOUR))
+    make_worker(name="mail only", queues=["mail"], last_seen_at=DatabaseNow(HOUR))
     make_worker(name="vanished", last_seen_at=DatabaseNow(-HOUR))
     queues = ("default", "mail", "stopped")
     for queue in queues:
