@@ -122,10 +122,12 @@ def advance_wait(
     stored_name: str,
     until: timedelta | datetime,
     details: dict[str, Any] | None = None,
+    replaces_timeout: bool = False,
 ) -> StepState | None:
     """Begin a wait for a signal, and end it if its time or its signal has come.
 
     `until` is used only by the first call, so that later runs don't prolong the wait.
+    With `replaces_timeout`, it is used again, and counts from the start of the wait.
     """
 
     def get_changes(step: StepState) -> dict[str, Any]:
@@ -137,8 +139,9 @@ def advance_wait(
             }
         changes = {}
         wake_at = step.wake_at
-        if wake_at is None:
-            wake_at = until if isinstance(until, datetime) else step.now + until
+        if wake_at is None or replaces_timeout:
+            began_at = step.now if wake_at is None else step.recorded_at
+            wake_at = until if isinstance(until, datetime) else began_at + until
             changes["wake_at"] = wake_at
         if wake_at <= step.now:
             changes["ended_at"] = step.now

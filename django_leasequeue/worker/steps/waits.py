@@ -96,8 +96,10 @@ def _advance(steps: StepRunner, wait: Wait) -> WaitGenerator:
         if wait.remind:
             details["reminds"] = True
         sleep = partial(advance_sleep, wake_at=record and record.wake_at)
+        # A wait that has gained reminders may replace several shorter ones.
+        advance = partial(advance_wait, replaces_timeout=_gains_reminders(wait, record))
         step: StepState = yield from steps.queries.write(
-            sleep if signal is None else advance_wait, stored_name, until, details
+            sleep if signal is None else advance, stored_name, until, details
         )
         if signal is not None and step.ended_at and not step.signalled_at:
             journal.timeouts[signal][timeouts + 1] = Record(
@@ -166,7 +168,7 @@ def _replay_timeout(steps: StepRunner, wait: Wait, stored_name: str) -> int:
             for step, call in record.place.items()
         )
         if not is_from_earlier_call and not journal.get_other_place(record):
-            if wait.remind and "reminds" not in (record.details or {}):
+            if _gains_reminders(wait, record):
                 # That may have been only the first of several waits that this one replaces.
                 raise steps.refuse(
                     stored_name,
@@ -175,6 +177,11 @@ def _replay_timeout(steps: StepRunner, wait: Wait, stored_name: str) -> int:
                 )
             raise SignalTimeout(steps.job.id, signal)
     return len(timeouts)
+
+
+def _gains_reminders(wait: Wait, record: Record | None) -> bool:
+    """Return whether the wait has reminders that it lacked when the record was written."""
+    return bool(wait.remind and record and "reminds" not in (record.details or {}))
 
 
 def clean_end(wait: Wait) -> timedelta | datetime:

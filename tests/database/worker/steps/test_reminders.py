@@ -192,3 +192,17 @@ def test_open_wait_can_gain_reminders():
         run_jobs()
         reminders.update(remind=list, remind_every=200)
         assert outcomes(through=500)[-1] == "succeeded"
+
+
+@pytest.mark.parametrize("deployed_after", [100, 301])
+def test_wait_that_gains_reminders_gets_its_new_timeout(clock, deployed_after):
+    service = Service()
+    code = [lambda context: context.wait_for("ok", 300)]
+    with job_of(lambda context: code[-1](context)) as job:
+        run_jobs()
+        clock.move(deployed_after)
+        code.append(wait(partial(service, "remind")))
+        assert outcomes(through=950 - deployed_after) == ["snoozed"] * 3
+        with pytest.raises(JobFailed, match="SignalTimeout"):
+            run_jobs(through=60)
+    assert job.steps.filter(name__contains="reminder#").count() == 3
