@@ -380,7 +380,6 @@ def test_waiting_chain_of_a_converted_task_is_reported(celery_task, convert, cap
 
     (error,) = [record for record in caplog.records if record.levelname == "ERROR"]
     assert f"Job {first.pk} belongs to a Celery canvas" in error.getMessage()
-    assert error.job_id == first.pk
 
 
 @pytest.mark.parametrize("function", [lambda card, **kwargs: card, lambda card: card])

@@ -116,9 +116,7 @@ class SignalPageAdmin(JobActionsAdmin):
             try:
                 text, level = self._send_signal(request, job, form, awaited)
             except DatabaseError:
-                logger.exception(
-                    "Could not send a signal to job %s.", pk, extra={"job_id": job.pk}
-                )
+                logger.exception("Could not send a signal to job %s.", pk)
                 text = _(
                     "The signal may not have been sent because of a database error (see "
                     "the log). It is safe to send it again."

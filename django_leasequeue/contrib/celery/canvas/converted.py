@@ -25,5 +25,4 @@ def report_abandoned_canvas(claimed: Any, **kwargs: Any) -> None:
             "task of that name until its waiting jobs have finished.",
             claimed.id,
             claimed.task,
-            extra={"job_id": claimed.id},
         )
