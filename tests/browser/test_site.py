@@ -18,7 +18,8 @@ SIZES = [(1400, 900), (1024, 900), (800, 900), PHONE]
 def test_no_page_scrolls_sideways(chrome, tmp_path):
     command = [sys.executable, "-m", "sphinx", "-q", ROOT / "docs", tmp_path]
     subprocess.run(command, check=True)
-    pages = sorted(tmp_path.rglob("*.html"))
+    # The downloads are source files, such as templates, that the internals link to.
+    pages = sorted({*tmp_path.rglob("*.html")} - {*tmp_path.glob("_downloads/*/*")})
     assert pages
     try:
         for page in pages:
