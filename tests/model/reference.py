@@ -1151,7 +1151,7 @@ class Model:
                 continue
             if any(_must_wait_for_turn(job, other) for other in unclaimed):
                 continue
-            # A suspect has no claim to a new key until a worker has tried to start it.
+            # A suspect's row lacks a deploy's new key until a worker tries to start it.
             may_pass_suspects = alone or (self.has_deployed and job in chosen)
             if not may_pass_suspects and self._must_yield_to_suspects(job):
                 continue
