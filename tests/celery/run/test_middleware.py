@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from django_leasequeue import Retry, Snooze
+from django_leasequeue import Cancel, Retry, Snooze
 from django_leasequeue.models import Job
 from tests.celery.helpers import run_all
 from tests.celery.shop.tasks import echo
@@ -14,7 +14,15 @@ pytestmark = pytest.mark.django_db
 
 @pytest.mark.parametrize(
     ("on_exit", "error"),
-    [(False, KeyError()), (True, KeyError()), (True, Retry(1)), (True, Snooze(1))],
+    [
+        (False, KeyError()),
+        (False, SystemExit()),
+        (True, KeyError()),
+        (True, Retry(1)),
+        (True, Snooze(1)),
+        (True, Cancel()),
+        (True, SystemExit()),
+    ],
 )
 def test_error_ends_the_chain(on_exit, error, celery_task, settings, monkeypatch):
     calls, errors = [], [error]
@@ -39,3 +47,5 @@ def test_error_ends_the_chain(on_exit, error, celery_task, settings, monkeypatch
     assert run_all(through=60) == ["failed", "succeeded"]
     assert Job.objects.get(task=echo.name).args == ["errback"]
     assert (len(calls), result.parent.state) == (on_exit, "FAILURE")
+    with pytest.raises(KeyError if isinstance(error, KeyError) else RuntimeError):
+        result.parent.get()
