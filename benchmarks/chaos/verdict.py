@@ -20,10 +20,11 @@ class Run(NamedTuple):
     end: float
 
 
-def find_problems(added):
+def find_problems(added, reruns=()):
     """Return a message for each violated invariant.
 
-    `added` holds the ids of the jobs that the dispatchers reported as added.
+    `added` holds the ids of the jobs that the dispatchers reported as added, and `reruns`
+    holds a job's id for each dispatch whose outcome was "rerun".
     """
     jobs = {job.pk: job for job in Job.objects.all()}
     problems = [f"Job {pk} is lost." for pk in added if pk not in jobs]
@@ -46,7 +47,7 @@ def find_problems(added):
             continue
         if effects[pk] < 1:
             problems.append(f"Job {pk} succeeded without a run.")
-        if effects[pk] > 1 + job.recoveries:
+        if effects[pk] > 1 + job.recoveries + reruns.count(pk):
             problems.append(
                 f"Job {pk} ran {effects[pk]} times with {job.recoveries} recoveries, "
                 f"by {job.worker_ids.split()}: {job.errors}."

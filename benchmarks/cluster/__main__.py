@@ -112,9 +112,10 @@ def _run(options, nodes, entries, directory):
         seconds = 0 if problems else stress.wait_until_drained()
         problems += stress.stop_workers(workers)
         added = stress.read_added_ids(directory)
-        problems += chaos_verdict.find_problems(added)
+        reruns = [pk for report in reports for pk in report["reruns"]]
+        problems += chaos_verdict.find_problems(added, reruns)
         logs = [worker.output() for worker in workers]
-        problems += verdict.find_problems(reports, logs, nodes, directory)
+        problems += verdict.find_problems(reports, reruns, logs, nodes, directory)
         if problems:
             stress.print_logs(workers)
     figures = chaos_verdict.collect_counts() | verdict.collect_counts(reports, nodes)

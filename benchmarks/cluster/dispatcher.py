@@ -47,6 +47,8 @@ class Dispatcher:
         self.number = 0
         self.retries = self.outages = 0
         self.errors: Counter[str] = Counter()
+        # The id of each running job that a replacing dispatch has asked to run again.
+        self.reruns: list[int] = []
 
     def dispatch_random(self):
         """Make one randomly chosen kind of dispatch and return the ids of the added jobs."""
@@ -64,7 +66,9 @@ class Dispatcher:
             self.dispatch_group,
         ]
         kind = self.rng.choice(kinds)
-        return [job.pk for job, outcome in kind(Job, chaos) if outcome == "added"]
+        results = kind(Job, chaos)
+        self.reruns += [job.pk for job, outcome in results if outcome == "rerun"]
+        return [job.pk for job, outcome in results if outcome == "added"]
 
     def dispatch_single(self, Job, task):
         return [Job.objects.dispatch(task, self.args(), dedup=self.dedup())]
@@ -194,7 +198,11 @@ def main(path, seed, lock_dir):
         os.write(out, b"".join(b"%d\n" % pk for pk in added))
         time.sleep(dispatcher.rng.uniform(0, 2 / MAX_CALLS_PER_SECOND))
     details = {"retries": dispatcher.retries, "outages": dispatcher.outages}
-    print(json.dumps({**details, "errors": dispatcher.errors}))
+    print(
+        json.dumps(
+            {**details, "reruns": dispatcher.reruns, "errors": dispatcher.errors}
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -23,10 +23,11 @@ _TABLES = [
 ]
 
 
-def find_problems(reports, logs, nodes, lock_dir):
+def find_problems(reports, reruns, logs, nodes, lock_dir):
     """Return a message for each violated invariant.
 
     `reports` holds each dispatcher's error counts and `logs` each worker's output.
+    `reruns` holds a job's id for each dispatch that asked it to run again.
     `lock_dir` is the directory in which tasks record exceeded concurrency limits.
     """
     problems = [
@@ -36,7 +37,9 @@ def find_problems(reports, logs, nodes, lock_dir):
     ]
     settled = Counter(pk for log in logs for pk in _SUCCEEDED.findall(log))
     problems += [
-        f"Job {pk} was settled {n} times." for pk, n in settled.items() if n > 1
+        f"Job {pk} was settled {n} times."
+        for pk, n in settled.items()
+        if n > 1 + reruns.count(int(pk))
     ]
     # A conflict must be retried at once, and not be taken for an outage or a bad row.
     problems += [line for log in logs for line in _UNHANDLED_CONFLICT.findall(log)]
