@@ -65,7 +65,7 @@ def _find_partial_transactions():
     caller_rows = list(CallerRow.objects.values_list("args", flat=True))
     added = {pk for pk, outcome in caller_rows if outcome == "added"}
     # A replacing dispatch gives its meta to another caller's job.
-    replaced = {pk for pk, outcome in caller_rows if outcome == "replaced"}
+    replaced = {pk for pk, outcome in caller_rows if outcome in ("replaced", "rerun")}
     inside = {pk for pk, meta in jobs.items() if meta.get("inside")}
     lost = {pk for pk, _ in caller_rows} - jobs.keys()
     problems = [f"Job {pk} is missing, but its caller's row exists." for pk in lost]
