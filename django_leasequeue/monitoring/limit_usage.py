@@ -56,6 +56,9 @@ _MAX_KEY_LOOKUPS = 2000
 # `limits` is read as text, so that equal values are parsed only once.
 _LIMITS_TEXT = ExpressionWrapper(F("limits"), TextField())
 _JOB_COLUMNS = ("task", "concurrency_key", "concurrency_limit", _LIMITS_TEXT)
+# The range of the index that has keys. Don't add it to a look-up of certain keys, or SQLite
+# 3.37 scans the whole range.
+_HAS_ANY_KEY = Q(concurrency_key__gt="")
 
 
 @dataclass(slots=True)
@@ -280,7 +283,7 @@ class _Reader:
                 usage.task = task
 
     def _count_waiting_jobs(self) -> None:
-        for_slot = self.jobs.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
+        for_slot = self.jobs.filter(blocked=Blocked.AWAITS_SLOT)
         for_slot = db.force_index(for_slot, db.AWAITS_SLOT_INDEX_NAME)
         in_line = db.force_index(self.jobs, "leasequeue_claim").filter(
             status=Status.PENDING,
@@ -291,6 +294,8 @@ class _Reader:
         in_line = in_line.order_by("suspect", "queue", "priority", *LANE_ORDER)
         if self.search.text:
             for_slot, in_line = self._narrow_to_search(for_slot, in_line)
+        else:
+            for_slot = for_slot.filter(_HAS_ANY_KEY)
         for jobs in (for_slot, in_line):
             rows = self._fetch(jobs.values_list(*_JOB_COLUMNS))
             for limits, count in self._group_by_limits(rows):
@@ -315,8 +320,8 @@ class _Reader:
         known = slots.slots_queryset(self.jobs).filter(search.filter_keys("key"))
         keys = known.order_by().values_list("key", flat=True)[: _MAX_KEY_LOOKUPS + 1]
         if tasks or len(keys) > _MAX_KEY_LOOKUPS:
-            has_key = search.filter_keys("concurrency_key")
-            return self._filter(for_slot, has_task | has_key), in_line
+            matches = has_task | search.filter_keys("concurrency_key")
+            return self._filter(for_slot.filter(_HAS_ANY_KEY), matches), in_line
         return for_slot.filter(concurrency_key__in=[search.key, *keys]), in_line
 
     def _filter(self, jobs: QuerySet[Job], condition: Q) -> QuerySet[Job]:
