@@ -24,7 +24,10 @@ pytestmark = pytest.mark.django_db
         (True, SystemExit()),
     ],
 )
-def test_error_ends_the_chain(on_exit, error, celery_task, settings, monkeypatch):
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_error_ends_the_chain(
+    ignore_result, on_exit, error, celery_task, settings, monkeypatch
+):
     calls, errors = [], [error]
 
     @contextmanager
@@ -35,7 +38,7 @@ def test_error_ends_the_chain(on_exit, error, celery_task, settings, monkeypatch
         if errors:
             raise errors.pop()
 
-    @celery_task
+    @celery_task(ignore_result=ignore_result)
     def work():
         calls.append(True)
 
@@ -48,4 +51,4 @@ def test_error_ends_the_chain(on_exit, error, celery_task, settings, monkeypatch
     assert Job.objects.get(task=echo.name).args == ["errback"]
     assert (len(calls), result.parent.state) == (on_exit, "FAILURE")
     with pytest.raises(KeyError if isinstance(error, KeyError) else RuntimeError):
-        result.parent.get()
+        work.AsyncResult(result.parent.id).get()

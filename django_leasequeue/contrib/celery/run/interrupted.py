@@ -21,9 +21,6 @@ def report_failure(run: Run, request: Request, error_entry: dict[str, Any]) -> N
     """Have Celery fail a task with its job's error, and call the errbacks."""
     task, backend = request.task, request.task.backend
     error = backend.exception_to_python(task_states.to_result(backend, error_entry))
-    if not isinstance(error, Exception):
-        # Middleware may raise Retry or SystemExit, which Celery and get() don't expect.
-        error = RuntimeError(f"The run was ended by {error!r}.")
     is_lost = isinstance(error, WorkerLostError)
     is_timeout = isinstance(error, TimeLimitExceeded)
     if (is_lost or is_timeout) and continue_after_stored_success(request):
