@@ -66,12 +66,15 @@ def iter_queues(key: object) -> Iterator[str]:
     """Yield the queue of a registered task, or the queues whose code may give jobs a key."""
     (name, task_name), *_ = resolve_key(key).items()
     if not task_name:
-        for queue, limit in periods.get_queues_and_templates():
-            if periods.can_produce(limit.key, name):
-                yield queue
-        # A function may return any key.
+        declaring_queues = [
+            queue
+            for queue, limit in periods.get_queues_and_templates()
+            if periods.can_produce(limit.key, name)
+        ]
+        yield from declaring_queues
+        # A function may return any key, and any task may get an undeclared one from using().
         for each in map(registry.get, registry.get_task_names()):
-            if each.computed_limit_options:
+            if each.computed_limit_options or not declaring_queues:
                 yield each.queue
     elif task := registry.find(task_name):
         yield task.queue

@@ -169,3 +169,13 @@ def test_pause_of_a_key_in_two_databases_must_name_one(concurrency):
         with pytest.raises(ValueError, match=r"LimitKey\.objects\.using"):
             LimitKey.objects.pause("smtp")
         assert LimitKey.objects.using("default").pause("smtp")
+
+
+@pytest.mark.parametrize("concurrency", [None, lambda: "smtp"])
+def test_pause_of_an_undeclared_key_must_name_a_database(concurrency):
+    add.using(concurrency="shop").dispatch(1, 2)
+    with temporary_task(lambda: None, name="a", queue="mail", concurrency=concurrency):
+        for change in (LimitKey.objects.pause, LimitKey.objects.resume):
+            with pytest.raises(ValueError, match=r"LimitKey\.objects\.using"):
+                change("shop")
+        assert LimitKey.objects.using("default").pause("shop")
