@@ -56,8 +56,8 @@ _MAX_KEY_LOOKUPS = 2000
 # `limits` is read as text, so that equal values are parsed only once.
 _LIMITS_TEXT = ExpressionWrapper(F("limits"), TextField())
 _JOB_COLUMNS = ("task", "concurrency_key", "concurrency_limit", _LIMITS_TEXT)
-# The range of the index that has keys. Don't add it to a look-up of certain keys, or SQLite
-# 3.37 scans the whole range.
+# Skips the index entries without a key. Don't combine it with `concurrency_key__in`, or
+# SQLite 3.37 scans the entries of all keys.
 _HAS_ANY_KEY = Q(concurrency_key__gt="")
 
 

@@ -72,7 +72,8 @@ def iter_queues(key: object) -> Iterator[str]:
             if periods.can_produce(limit.key, name)
         ]
         yield from declaring_queues
-        # A function may return any key, and any task may get an undeclared one from using().
+        # A limit function may return any key. An undeclared key may also come from using(),
+        # so any task may have it.
         for each in map(registry.get, registry.get_task_names()):
             if each.computed_limit_options or not declaring_queues:
                 yield each.queue
