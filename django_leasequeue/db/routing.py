@@ -76,13 +76,18 @@ def check_queue_database(queues: Iterable[str], using: str) -> None:
             )
 
 
-def check_transaction_covers(using: str) -> None:
-    """Raise an error if the routers chose a database outside the caller's transaction."""
-    if (
+def is_outside_transaction(using: str) -> bool:
+    """Return whether the caller has a transaction on the default database, but not on `using`."""
+    return (
         using != DEFAULT_DB_ALIAS
         and is_atomic(DEFAULT_DB_ALIAS)
         and not is_atomic(using)
-    ):
+    )
+
+
+def check_transaction_covers(using: str) -> None:
+    """Raise an error if the routers send a job to a database outside the caller's transaction."""
+    if is_outside_transaction(using):
         raise TransactionManagementError(
             f"The job would be stored in the database {using!r}, outside your transaction, so "
             "it could start before your commit and survive a rollback. Dispatch in "

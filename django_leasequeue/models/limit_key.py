@@ -5,11 +5,13 @@ from typing import TYPE_CHECKING, ClassVar, Self
 
 from asgiref.sync import sync_to_async
 from django.db import models
+from django.db.transaction import TransactionManagementError
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import MAX_KEY_LENGTH
+from django_leasequeue.db.routing import is_outside_transaction
 from django_leasequeue.limits import limit_keys
 from django_leasequeue.limits.live import changes
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
@@ -19,6 +21,7 @@ from django_leasequeue.models.queue import get_current_time
 from django_leasequeue.tasks.job_spec import TaskLike
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 from django_leasequeue.utils.bidi import escape_bidi_controls
+from django_leasequeue.utils.private_api.querysets import get_explicit_db_alias
 
 
 class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
@@ -130,6 +133,13 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
         """Return the jobs of the key's database. A key follows the router of its queues."""
         advice = "Each has its own limits, so name one with LimitKey.objects.using()."
         rows = self._get_queryset_for_queues(changes.iter_queues(key), advice)
+        if get_explicit_db_alias(self) is None and is_outside_transaction(rows.db):
+            raise TransactionManagementError(
+                f"The change would be stored in the database {rows.db!r}, outside your "
+                "transaction, so it would survive a rollback. Make it in "
+                "transaction.on_commit(). To make it at once, name the database, as in "
+                f"LimitKey.objects.using({rows.db!r})."
+            )
         return models.QuerySet(Job, using=rows.db)
 
 

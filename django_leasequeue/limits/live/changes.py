@@ -35,6 +35,7 @@ from django_leasequeue.limits.queue_pauses import (
 )
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
+from django_leasequeue.tasks.queue_selection import get_declared_queues
 from django_leasequeue.utils.validation import check_integer, check_storable_string
 
 if TYPE_CHECKING:
@@ -66,16 +67,18 @@ def iter_queues(key: object) -> Iterator[str]:
     """Yield the queue of a registered task, or the queues whose code may give jobs a key."""
     (name, task_name), *_ = resolve_key(key).items()
     if not task_name:
+        templates = periods.get_queues_and_templates()
         declaring_queues = [
-            queue
-            for queue, limit in periods.get_queues_and_templates()
-            if periods.can_produce(limit.key, name)
+            queue for queue, limit in templates if periods.can_produce(limit.key, name)
         ]
-        yield from declaring_queues
-        # A limit function may return any key. An undeclared key may also come from using(),
-        # so any task may have it.
+        # using() can give an undeclared key to a job in any queue.
+        yield from declaring_queues or sorted(get_declared_queues())
+        # A template such as "{host}" or a limit function may produce any key.
+        for queue, limit in templates:
+            if not periods.has_fixed_text(limit.key):
+                yield queue
         for each in map(registry.get, registry.get_task_names()):
-            if each.computed_limit_options or not declaring_queues:
+            if each.computed_limit_options:
                 yield each.queue
     elif task := registry.find(task_name):
         yield task.queue

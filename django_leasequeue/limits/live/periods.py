@@ -126,12 +126,16 @@ def can_produce(template: str, key: str) -> bool:
 
     A template without fixed text matches no key.
     """
-    parts = list(Formatter().parse(template))
     pattern = "".join(
         re.escape(text) + ("" if name is None else _ARGUMENT_PATTERN)
-        for text, name, *_ in parts
+        for text, name, *_ in Formatter().parse(template)
     )
-    return any(text for text, *_ in parts) and re.fullmatch(pattern, key) is not None
+    return has_fixed_text(template) and re.fullmatch(pattern, key) is not None
+
+
+def has_fixed_text(template: str) -> bool:
+    """Return whether a task's key contains anything besides placeholders."""
+    return any(text for text, *_ in Formatter().parse(template))
 
 
 def _describe(periods: Collection[float | None]) -> str:

@@ -4,7 +4,9 @@ import io
 import json
 
 import pytest
+from django.contrib.messages import get_messages
 from django.core.management import CommandError, call_command
+from django.db import transaction
 from django.urls import reverse
 
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY
@@ -160,11 +162,11 @@ def test_pause_of_a_declared_key_follows_its_queue(key, settings):
     assert not LimitKey.objects.exists()
 
 
-@pytest.mark.parametrize("concurrency", ["smtp", lambda: "smtp"])
+@pytest.mark.parametrize("concurrency", ["smtp", "{host}", lambda host: host])
 def test_pause_of_a_key_in_two_databases_must_name_one(concurrency):
     with (
         temporary_task(lambda: None, name="a", queue="mail", concurrency="smtp"),
-        temporary_task(lambda: None, name="b", concurrency=concurrency),
+        temporary_task(lambda host: None, name="b", concurrency=concurrency),
     ):
         with pytest.raises(ValueError, match=r"LimitKey\.objects\.using"):
             LimitKey.objects.pause("smtp")
@@ -179,3 +181,38 @@ def test_pause_of_an_undeclared_key_must_name_a_database(concurrency):
             with pytest.raises(ValueError, match=r"LimitKey\.objects\.using"):
                 change("shop")
         assert LimitKey.objects.using("default").pause("shop")
+
+
+def test_undeclared_key_may_be_in_a_queue_that_only_the_settings_name(
+    settings, monkeypatch
+):
+    routes = {"bulk": "other"}
+    monkeypatch.setattr(QueueRouter, "db_for_queue", lambda _, name: routes.get(name))
+    settings.LEASEQUEUE = {"QUEUES": {"bulk": {}}}
+    add.using(queue="bulk", concurrency="shop").dispatch(1, 2)
+    with pytest.raises(ValueError, match="'bulk' is in 'other'"):
+        LimitKey.objects.pause("shop")
+    assert run("jobs", "limits", "--pause=shop")[0] == 2
+
+
+@pytest.mark.parametrize(
+    "method, args", [("pause", ()), ("resume", ()), ("override", (5,)), ("reset", ())]
+)
+def test_change_that_is_routed_out_of_the_transaction_is_refused(method, args):
+    with transaction.atomic():
+        with pytest.raises(transaction.TransactionManagementError, match="on_commit"):
+            getattr(LimitKey.objects, method)("task:send", *args)
+        assert not LimitKey.objects.using("other").exists()
+        assert LimitKey.objects.pause(add)
+        assert LimitKey.objects.using("other").pause("task:send")
+        with transaction.atomic(using="other"):
+            assert LimitKey.objects.resume("task:send")
+
+
+def test_admin_names_the_other_database_of_a_key_that_it_cannot_find(admin_client):
+    add.using(queue="mail", concurrency="shop").dispatch(1, 2)
+    url = reverse("admin:leasequeue_job_limit_action", args=["pause"])
+    response = admin_client.post(url, {"key": "shop"})
+    *_, spelling, database = map(str, get_messages(response.wsgi_request))
+    assert "Check the spelling" in spelling
+    assert "may be in the database “other”" in database
