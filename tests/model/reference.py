@@ -160,6 +160,8 @@ class Job:
     share: str | None = None
     share_weight: int | None = None
     turn: Turn | None = field(default=None, compare=False)
+    # The claim order before a cancel and a retry, at which a waiting line may still list the job.
+    cancelled_order: tuple | None = field(default=None, compare=False)
 
     # Deduplication state.
     dedup_id: str | None = None
@@ -689,6 +691,8 @@ class Model:
             if job.released_dedup_id:
                 job.dedup_id, job.released_dedup_id = job.released_dedup_id, None
             run_at = max(job.run_at, self.now) if job.name in resumed else self.now
+            if job.status == "cancelled":
+                job.cancelled_order = job.cancelled_order or job.claim_order
             self._restart(job, keep_steps and job.status != "succeeded")
             job.run_at = run_at
             job.awaits_jobs, job.after_group = bool(job.after), job.awaited_group
@@ -1327,8 +1331,9 @@ class Model:
             # cancelled job exists. A job that shares only that line's limit stays behind.
             same_line = are_rivals if len(are_rivals) == 1 else set()
             if takes_place and any(
-                (candidate.status, candidate.queue) == ("cancelled", job.queue)
-                and (candidate.claim_order, candidate.name)
+                (candidate.status == "cancelled" or candidate.cancelled_order)
+                and candidate.queue == job.queue
+                and (candidate.cancelled_order or candidate.claim_order, candidate.name)
                 < (job.claim_order, job.name)
                 and self._may_have_multiple_limits(candidate)
                 and shared_limits(candidate.limits) - same_line
