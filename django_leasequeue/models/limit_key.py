@@ -136,9 +136,10 @@ class LimitKeyQuerySet(BaseQuerySet["LimitKey"]):
         if get_explicit_db_alias(self) is None and is_outside_transaction(rows.db):
             raise TransactionManagementError(
                 f"The change would be stored in the database {rows.db!r}, outside your "
-                "transaction, so it would survive a rollback. Make it in "
-                "transaction.on_commit(). To make it at once, name the database, as in "
-                f"LimitKey.objects.using({rows.db!r})."
+                "transaction, so it would survive a rollback. To make it at once, name the "
+                f"database, as in LimitKey.objects.using({rows.db!r}). Or make it in "
+                "transaction.on_commit(), unless an atomic task or step then raises Snooze "
+                "or Retry, which drops the callback."
             )
         return models.QuerySet(Job, using=rows.db)
 

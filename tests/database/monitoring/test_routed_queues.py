@@ -4,6 +4,7 @@ import io
 import json
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.contrib.messages import get_messages
 from django.core.management import CommandError, call_command
 from django.db import transaction
@@ -199,9 +200,14 @@ def test_undeclared_key_may_be_in_a_queue_that_only_the_settings_name(
     "method, args", [("pause", ()), ("resume", ()), ("override", (5,)), ("reset", ())]
 )
 def test_change_that_is_routed_out_of_the_transaction_is_refused(method, args):
+    async def change():
+        await getattr(LimitKey.objects, f"a{method}")("task:send", *args)
+
     with transaction.atomic():
         with pytest.raises(transaction.TransactionManagementError, match="on_commit"):
             getattr(LimitKey.objects, method)("task:send", *args)
+        with pytest.raises(transaction.TransactionManagementError, match="Snooze"):
+            async_to_sync(change)()
         assert not LimitKey.objects.using("other").exists()
         assert LimitKey.objects.pause(add)
         assert LimitKey.objects.using("other").pause("task:send")
