@@ -7,9 +7,11 @@ _POSTGRESQL_QUERIES = {
     "storage": """
         SELECT reloptions, relpersistence, relreplident FROM pg_class
         WHERE oid = %s::regclass""",
+    # Debian's PostgreSQL 17.12 adds pg_attver to each column, with a number that varies.
     "columns": """
         SELECT attname, FORMAT_TYPE(atttypid, atttypmod), attnotnull, attidentity, attstorage,
-            attoptions, attcollation::regcollation::text, PG_GET_EXPR(adbin, adrelid),
+            ARRAY(SELECT item FROM UNNEST(attoptions) item WHERE item !~ '^pg_attver='),
+            attcollation::regcollation::text, PG_GET_EXPR(adbin, adrelid),
             PG_GET_SERIAL_SEQUENCE(attrelid::regclass::text, attname)
         FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
         WHERE attrelid = %s::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
