@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_leasequeue import Concurrency, Dedup, Rate, Share
+from django_leasequeue import Concurrency, Dedup, Discard, Rate, Retry, Share
 from django_leasequeue.contrib.celery import registration
 from django_leasequeue.models import Job, LimitKey
 from django_leasequeue.tasks import registry
@@ -342,6 +342,21 @@ def test_converted_task_has_a_state_after_a_failure_or_expiry(
         run_all()
 
     assert (type(failed.result), expired.state) == (ZeroDivisionError, "REVOKED")
+
+
+@pytest.mark.parametrize("exception_class", [Discard, Retry])
+def test_end_of_a_converted_task_reaches_get_as_runtime_error(
+    celery_task, convert, exception_class
+):
+    def end(tenant_id):
+        raise exception_class
+
+    result = celery_task(name="sync")(synchronise).delay(1)
+    with convert("sync", end, max_attempts=1):
+        run_all()
+
+    with pytest.raises(RuntimeError, match=exception_class.__name__):
+        result.get()
 
 
 @pytest.mark.parametrize("delay", [None, timedelta(days=2)])
