@@ -54,7 +54,10 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
         for name in get_close_matches("LEASEQUEUE", names, cutoff=0.8):
             # A similar name, such as RELEASE_QUEUE, may be the project's own setting.
             value = getattr(settings, name)
-            if isinstance(value, dict) and value.keys() & {*SETTINGS, "QUEUES"}:
+            if isinstance(value, dict | frozendict) and value.keys() & {
+                *SETTINGS,
+                "QUEUES",
+            }:
                 message = f"The setting {name} is ignored, and LEASEQUEUE is not set."
                 hint = "Rename it to LEASEQUEUE."
                 messages.append(make_check_message("E012", message, hint))

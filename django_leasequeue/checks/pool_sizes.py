@@ -17,6 +17,6 @@ def get_pool_sizes(pool: Any) -> PoolSizes | None:
     """Return the sizes that the "pool" option sets, or None if there is no pool."""
     if not pool:
         return None
-    options = pool if isinstance(pool, dict) else {}
+    options = pool if isinstance(pool, dict | frozendict) else {}
     min_size = options.get("min_size", DEFAULT_POOL_SIZE)
     return PoolSizes(min_size, options.get("max_size") or min_size)

@@ -166,6 +166,8 @@ def _parse_arguments(task: ManualTask, flag: str, value: Any, cls: type) -> Any:
                 f"{flag} is not valid JSON, or repeats a key. See --help for how to write "
                 "decimals, times, enum members and rows."
             ) from None
+    elif isinstance(value, frozendict):
+        value = dict(value)
     if not isinstance(value, cls):
         example = (
             "list, such as '[7]'" if cls is list else "object, such as '{\"a\": 7}'"

@@ -47,7 +47,10 @@ def dump_typed_arguments(
     # task that takes rows are always marked, in order to refuse an id in the place of a row.
     if not task.takes_rows:
         with suppress(TypeError):
-            return *_dump(task, args, kwargs, max_bytes=max_bytes, typed=True), names
+            texts = _dump(
+                task, args, kwargs, max_bytes=max_bytes, typed=True, frozen=False
+            )
+            return *texts, names
     annotations = annotations or task.annotations
     args, kwargs = annotations.mark_arguments(args, kwargs, partial(add_names, names))
     texts = _dump(task, args, kwargs, max_bytes=max_bytes, typed=True, members=True)

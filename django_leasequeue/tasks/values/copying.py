@@ -39,6 +39,8 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
         for key, item in value.items() if cls is dict else enumerate(value):
             if type(item) not in _SCALAR_TYPES:
                 result[key] = _copy(item, copies)
+    elif cls is frozendict:
+        result = frozendict({key: _copy(item, copies) for key, item in value.items()})
     elif cls is tuple:
         result = tuple([_copy(item, copies) for item in value])
     elif issubclass(cls, tuple) and hasattr(cls, "_make") and not issubclass(cls, Enum):

@@ -38,7 +38,17 @@ _ZONES_KEY = "__zones__"
 RESERVED_KEYS = (_UNSET_KEY, _ZONES_KEY)
 # A dataclass that inherits from one of these has its own stored form, or holds data
 # outside its fields.
-_OTHER_CLASSES = (AnnotatedValue, RowReference, Model, Enum, dict, list, tuple, str)
+_OTHER_CLASSES = (
+    AnnotatedValue,
+    RowReference,
+    Model,
+    Enum,
+    dict,
+    frozendict,
+    list,
+    tuple,
+    str,
+)
 
 
 @cache_by_class
@@ -168,7 +178,7 @@ def _get_comparable(value: Any) -> Any:
         fields = [getattr(value, name) for name in type(value).model_fields]
         parts = [fields, value.model_extra, value.__pydantic_private__]
         return type(value), _get_comparable(parts)
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return {key: _get_comparable(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return type(value), [*map(_get_comparable, value)]
@@ -182,8 +192,9 @@ def _iter_model_fields(value: Any, prefix: str = "") -> Iterator[tuple[str, Any,
         for name in type(value).model_fields:
             yield f"{prefix}{name}", value, name
             yield from _iter_model_fields(getattr(value, name), f"{prefix}{name}.")
-    elif isinstance(value, dict | list | tuple):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+    elif isinstance(value, dict | frozendict | list | tuple):
+        items = enumerate(value) if isinstance(value, list | tuple) else value.items()
+        for key, item in items:
             yield from _iter_model_fields(item, f"{prefix}{key}.")
 
 

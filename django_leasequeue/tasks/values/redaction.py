@@ -506,7 +506,7 @@ def _iter_string_forms(value: Any, with_keys: bool = True) -> Iterator[str]:
     """Yield the text of each string, number and typed value that is nested in a secret."""
     if isinstance(value, typed_json.AnnotatedValue):
         inner = value.value
-        if type(inner) is dict:
+        if type(inner) is dict and value.type_name != "frozendict":
             # The names of a record's fields are no secret.
             inner = [item for key, item in inner.items() if key not in RESERVED_KEYS]
         yield from _iter_string_forms(inner, with_keys)
@@ -522,7 +522,7 @@ def _iter_string_forms(value: Any, with_keys: bool = True) -> Iterator[str]:
             yield from (value.isoformat(), value.isoformat().replace("+00:00", "Z"))
     elif is_record_class(type(value)) and is_dataclass(value):
         value = [getattr(value, field.name, None) for field in fields(value)]
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         # A KeyError's message quotes the key.
         value = [*(value if with_keys else ()), *value.values()]
     if isinstance(value, list | tuple):

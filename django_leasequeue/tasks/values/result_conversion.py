@@ -1,13 +1,13 @@
 """Convert a result to and from its stored form, by the return annotation.
 
-Results are stored with tuples as lists and members of str and int enums as their values,
-which is what `job.result` holds. They are rebuilt from the return annotation alone, and so
-are the keys of their dicts.
+Results are stored with tuples as lists, frozendicts as dicts, and members of str and int enums
+as their values, which is what `job.result` holds. They are rebuilt from the return annotation
+alone, and so are the keys of their dicts.
 A dataclass is stored in the same form as an argument.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum
@@ -46,7 +46,7 @@ def mark_result_item(value: Any, classes: Classes) -> Any:
 
 
 def rebuild_result_item(value: Any, classes: Classes) -> Any:
-    """Return the real value for a marked value, or for a list or scalar that fits one class."""
+    """Return the real value for a marked value, or for a plain value that fits one class."""
     if type(value) is AnnotatedValue:
         return rebuild_marked_value(value, classes)
     # With `-> list[int] | tuple[int, ...]`, a list may be what the task returned.
@@ -54,8 +54,10 @@ def rebuild_result_item(value: Any, classes: Classes) -> Any:
         return value
     candidates = []
     for cls in classes:
-        if is_tuple_class(cls) or (
-            issubclass(cls, Enum) and issubclass(cls, type(value))
+        if (
+            cls is frozendict
+            or is_tuple_class(cls)
+            or (issubclass(cls, Enum) and issubclass(cls, type(value)))
         ):
             with suppress(TypeError, ValueError):
                 candidates.append(build_value(cls, value))
@@ -98,5 +100,7 @@ def _parse_key(cls: type, text: str) -> Any:
 
 
 def _get_abcs(value: Any) -> tuple[type, ...]:
-    """Return the abstract classes that describe a list or a string."""
+    """Return the abstract classes that describe a dict, a list or a string."""
+    if isinstance(value, dict):
+        return Mapping.__mro__
     return Sequence.__mro__ if isinstance(value, list | str) else ()

@@ -125,10 +125,10 @@ class Describer:
                     }
                 ),
             ]
-        is_sized = kind in (dict, bytes, *_COLLECTIONS.values())
+        is_sized = kind in (dict, frozendict, bytes, *_COLLECTIONS.values())
         if is_sized and len(value) > self._remaining_bytes:
             raise ValueError("Even a placeholder for each item would be too long.")
-        if kind is dict:
+        if kind in (dict, frozendict):
             return ["dict", [describe(part) for pair in value.items() for part in pair]]
         if kind in _COLLECTIONS.values():
             return [kind.__name__, [describe(part) for part in value]]

@@ -122,7 +122,7 @@ def get_sent_task_name(schedule: Schedule) -> str | None:
         return None
     if isinstance(definition, ScheduleEntry):  # Beat's own entries aren't dictionaries.
         return definition.task
-    return definition.get("task") if isinstance(definition, dict) else None
+    return definition.get("task") if isinstance(definition, dict | frozendict) else None
 
 
 def get_source(schedule: Schedule) -> str | None:
