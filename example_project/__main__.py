@@ -5,19 +5,19 @@ it. Any arguments are passed to `manage.py` instead, as in `python3 -m example_p
 runserver`.
 """
 
-import os
-import signal
-import subprocess
 import sys
 
-from example_project import bootstrap
+from example_project import launcher
 
 
 def main(arguments):
     if arguments in (["-h"], ["--help"]):
         print(__doc__)
         return
-    bootstrap.check_python()
+    launcher.ensure_supported_python("example_project")
+    # An older Python may be unable to import this module.
+    from example_project import bootstrap
+
     try:
         python = bootstrap.virtual_environment(
             "demo", "--editable", str(bootstrap.ROOT)
@@ -25,14 +25,7 @@ def main(arguments):
     except bootstrap.CannotInstall as error:
         sys.exit(str(error))
     manage = bootstrap.ROOT / "example_project" / "manage.py"
-    sys.stdout.flush()
-    command = [str(python), str(manage), *(arguments or ["demo"])]
-    if sys.platform == "win32":
-        # There, execv() returns to the prompt at once, and splits arguments at spaces.
-        # The command receives Ctrl-C too, so wait for its exit.
-        signal.signal(signal.SIGINT, lambda number, frame: None)
-        sys.exit(subprocess.call(command))
-    os.execv(python, command)
+    launcher.replace_process([str(python), str(manage), *(arguments or ["demo"])])
 
 
 if __name__ == "__main__":

@@ -24,13 +24,10 @@ pytest_plugins = ["tests.support.hung_tests"]
 
 TESTS = Path(__file__).parent
 MARKERS_BY_DIRECTORY = {
-    "browser": ["trial"],
-    "celery": ["bridge"],
     "concurrency": ["server"],
     "crash": ["linux"],
-    "functions": ["linux", "trial"],
+    "functions": ["linux"],
     "manual": ["core"],
-    "released": ["trial"],
     "unit": ["core", "unit"],
 }
 # The django_db mark for the tests in each directory, unless a test has its own. Tests

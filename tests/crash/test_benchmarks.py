@@ -24,7 +24,7 @@ from tests.released.releases import LATEST
 from tests.support.helpers import eventually
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.trial, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 def run_benchmark(benchmark, *options, **variables):

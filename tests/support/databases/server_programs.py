@@ -199,7 +199,7 @@ def _inspect_executable(path):
         process = subprocess.run(
             [path, "--version"], capture_output=True, text=True, timeout=60
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     # Match the text before the version too, since the output may start with a path
     # containing digits.

@@ -14,9 +14,8 @@ SYSTEM_MEGABYTES = {
     "pgbouncer": 80,
     "pgpool": 80,
     "postgres": 340,
-    "python3-venv": 5,
+    bootstrap.VENV_PACKAGE: 5,
     "redis-server": 10,
-    "wine": 1200,  # Includes a private Python for Windows.
 }
 PRIVATE_MEGABYTES = {
     "galera": 5,
@@ -28,7 +27,6 @@ PRIVATE_MEGABYTES = {
     "postgres-15": 160,
     "postgres-18": 160,
     "promtool": 50,
-    "python": 150,
     "sqlite": 20,
 }
 # The environments of the tests include their share of the bytecode cache.
@@ -37,7 +35,7 @@ VENV_MEGABYTES = {"tox": 30}
 
 
 def describe(installs):
-    """Return the announcement of `installs`, which are names such as "python (3.11)"."""
+    """Return the announcement of `installs`, which are names such as "sqlite (3.40)"."""
     places = {
         "on the system, with apt-get": SYSTEM_MEGABYTES,
         f"in {server_programs.install_dir('')}": PRIVATE_MEGABYTES,

@@ -1,6 +1,5 @@
-"""Provide tox, and the Pythons, servers and other programs that its environments need."""
+"""Provide tox, and the servers and other programs that its environments need."""
 
-import shutil
 from functools import partial
 
 from example_project import bootstrap
@@ -10,25 +9,11 @@ from tests.support.databases.server_programs import (
     ServerMissing,
     server_kind,
 )
-from tests.support.runner import system_packages, wine
-from tests.support.runner.environments import DJANGO_BY_PYTHON, WORK_DIR
+from tests.support.runner import system_packages
+from tests.support.runner.environments import WORK_DIR
 
 TOX = ["tox", "--constraint", str(bootstrap.ROOT / "tests" / "constraints.txt")]
 CACHE_TESTS = "tests/crash/test_cache_servers.py"
-WINE_TESTS = "tests/crash/test_wine.py"
-
-
-def choose_python(options):
-    """Return the version of Python for the environments whose name has none."""
-    newest_first = list(reversed(DJANGO_BY_PYTHON))
-    can_install = not options.no_install and shutil.which("micromamba")
-    if options.checks and (can_install or options.require_all):
-        return newest_first[0]
-    for series in newest_first:
-        if system_packages.find_interpreter(series):
-            return series
-    # Testing an unsupported version is better than running no tests.
-    return system_packages.current_interpreter().series
 
 
 def needs_mysqlclient(environment):
@@ -44,22 +29,6 @@ class Installer:
         self.may_install = not options.no_install
         # Messages about the tests that can't run.
         self.left_out = []
-        # Maps a version such as "3.13" to its Interpreter, or to None if it is missing.
-        self.interpreters = {
-            series: system_packages.find_interpreter(series)
-            for series in sorted({env.python for env in environments} - {None})
-        }
-
-    def get_interpreter(self, environment):
-        current = system_packages.current_interpreter()
-        return self.interpreters.get(environment.python, current)
-
-    def list_pythons_to_install(self):
-        return [
-            series
-            for series, found in self.interpreters.items()
-            if self.may_install and system_packages.should_install_interpreter(found)
-        ]
 
     def get_servers(self):
         """Map each server's name to the function that provides it."""
@@ -93,25 +62,23 @@ class Installer:
             ):
                 for name in ("memcached", "redis-server"):
                     tools[name] = partial(system_packages.ensure_cache_server, name)
-            if runs_everything or any(WINE_TESTS in path for path in paths):
-                tools["wine"] = wine.ensure_wine
         return tools
 
     def list_installs(self):
         """Return the names of all that will be installed, as in install_sizes.py."""
-        installs = [f"python ({series})" for series in self.list_pythons_to_install()]
+        installs = []
         if self.may_install:
             for name, ensure in (self.get_servers() | self.get_tools()).items():
                 if system_packages.is_missing(ensure):
                     installs.append(name)
-            if any(
-                system_packages.list_missing_build_packages(self.get_interpreter(env))
-                for env in filter(needs_mysqlclient, self.environments)
+            if (
+                any(map(needs_mysqlclient, self.environments))
+                and system_packages.list_missing_build_packages()
             ):
                 installs.append("mysqlclient's build tools")
         if not bootstrap.is_up_to_date("tox", *TOX):
             if not bootstrap.can_create_venv():
-                installs.append("python3-venv")
+                installs.append(bootstrap.VENV_PACKAGE)
             installs.append("tox")
         return installs + [
             f"{'all' if env.has('all') else 'test'} packages ({env.name})"
@@ -121,7 +88,7 @@ class Installer:
 
     def install(self):
         """Install all that is missing, and return the command that runs tox."""
-        self.install_pythons()
+        self.install_build_tools()
         self.install_servers()
         self.install_tools()
         has_tests = any(env.database for env in self.environments)
@@ -129,20 +96,12 @@ class Installer:
             raise CannotInstall("\n".join([*self.left_out, "No tests can run."]))
         return [bootstrap.virtual_environment("tox", *TOX), "-m", "tox"]
 
-    def install_pythons(self):
-        for series in self.list_pythons_to_install():
-            self.interpreters[series] = system_packages.install_interpreter(series)
-        for env in self.environments:
-            if not (python := self.get_interpreter(env)):
-                advice = "Install it or micromamba, or choose another with --python."
-                self.drop(env, f"Python {env.python} is missing. {advice}")
-            elif needs_mysqlclient(env):
-                try:
-                    system_packages.prepare_mysqlclient(
-                        python, install=self.may_install
-                    )
-                except CannotInstall as error:
-                    self.drop(env, error)
+    def install_build_tools(self):
+        for env in filter(needs_mysqlclient, self.environments):
+            try:
+                system_packages.prepare_mysqlclient(install=self.may_install)
+            except CannotInstall as error:
+                self.drop(env, error)
 
     def install_servers(self):
         for name, ensure in self.get_servers().items():

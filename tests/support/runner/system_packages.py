@@ -1,16 +1,14 @@
 """Find the programs that the tests need, and install those that are missing."""
 
-import contextlib
-import os
 import shutil
 import subprocess
-import sys
-from dataclasses import dataclass
+import sysconfig
 from functools import partial
 from pathlib import Path
 
 from example_project import bootstrap
 from example_project.bootstrap import CannotInstall
+from example_project.launcher import succeeds
 from tests.browser import programs as browser_programs
 from tests.support.databases import server_programs
 from tests.support.databases.server_programs import ServerMissing
@@ -36,20 +34,6 @@ FROM_CONDA = {
 }
 GET_GALERA_SCRIPT = bootstrap.ROOT / ".ci" / "get-galera"
 GET_PROMTOOL_SCRIPT = bootstrap.ROOT / ".ci" / "get-promtool"
-
-
-@dataclass(frozen=True)
-class Interpreter:
-    """An installed Python interpreter."""
-
-    path: str
-    version: tuple[int, ...]
-    # Whether it was built without profile-guided optimization, which is pyenv's default.
-    is_slow: bool = False
-
-    @property
-    def series(self):
-        return "{}.{}".format(*self.version)
 
 
 def ensure_server(name, *, install=True):
@@ -128,7 +112,7 @@ def ensure_sqlite(series, *, install=True):
     """Return the path of a SQLite library, installing it if needed, or raise ServerMissing."""
     find = partial(server_programs.find_sqlite, series)
     directory = server_programs.install_dir(f"sqlite-{series}")
-    installer = partial(install_from_conda, f"sqlite={series}", directory)
+    installer = partial(_install_from_conda, f"sqlite={series}", directory)
     return _find_or_install(find, installer, install)
 
 
@@ -143,40 +127,6 @@ def ensure_promtool(*, install=True):
         raise ServerMissing("promtool is not installed")
 
 
-def find_interpreter(series):
-    """Return the fastest Interpreter for a Python version such as "3.13", or None."""
-    private = server_programs.install_dir(f"python-{series}")
-    candidates = [
-        sys.executable,
-        shutil.which(f"python{series}"),
-        *_pyenv_interpreters(series),
-        private / "bin" / "python",
-    ]
-    inspected = [
-        _inspect_interpreter(candidate) for candidate in candidates if candidate
-    ]
-    # pyenv has a shim for every installed version, but only those of the selected versions work.
-    matching = [python for python in inspected if python and python.series == series]
-    return min(matching, key=lambda python: python.is_slow, default=None)
-
-
-def should_install_interpreter(found):
-    """Return whether micromamba can improve on the result of find_interpreter().
-
-    An unoptimized Python makes the tests 50% slower, whereas the installation takes
-    seconds.
-    """
-    return (not found or found.is_slow) and bool(shutil.which("micromamba"))
-
-
-def install_interpreter(series):
-    """Try to install a Python into a private directory, and return find_interpreter()."""
-    with contextlib.suppress(CannotInstall):
-        directory = server_programs.install_dir(f"python-{series}")
-        install_from_conda(f"python={series}", directory)
-    return find_interpreter(series)
-
-
 def is_missing(ensure):
     """Return whether one of the ensure_*() functions would have to install its program."""
     try:
@@ -186,20 +136,16 @@ def is_missing(ensure):
     return False
 
 
-def current_interpreter():
-    return Interpreter(sys.executable, tuple(sys.version_info[:3]))
-
-
-def prepare_mysqlclient(python, *, install=True):
+def prepare_mysqlclient(*, install=True):
     """Install the system packages that pip needs to build mysqlclient, or raise CannotInstall."""
-    purpose = f"build mysqlclient for Python {python.series}"
-    if missing := list_missing_build_packages(python):
+    purpose = "build mysqlclient"
+    if missing := list_missing_build_packages():
         if not install:
             raise CannotInstall(f"{' '.join(missing)} is needed to {purpose}")
         bootstrap.apt_install(missing, purpose)
 
 
-def list_missing_build_packages(python):
+def list_missing_build_packages():
     missing = []
     if not shutil.which("gcc") and not shutil.which("cc"):
         missing += ["gcc", "libc6-dev"]
@@ -207,9 +153,8 @@ def list_missing_build_packages(python):
         missing.append("pkg-config")
     if not _has_client_library():
         missing.append("libmariadb-dev")
-    # A Python that is yet to be installed will come with its headers.
-    if python and not _has_headers(python):
-        missing.append(f"python{python.series}-dev")
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        missing.append(f"python{sysconfig.get_python_version()}-dev")
     return missing
 
 
@@ -220,7 +165,7 @@ def _install_server(name):
     if name in APT_PACKAGES:
         bootstrap.apt_install(APT_PACKAGES[name], purpose)
     elif name in FROM_CONDA:
-        install_from_conda(FROM_CONDA[name], directory)
+        _install_from_conda(FROM_CONDA[name], directory)
     elif name in FROM_DEBIAN and shutil.which("apt-get"):
         print(f"Unpacking {name} into a private folder ...", flush=True)
         _unpack(GET_SERVER_SCRIPT, *FROM_DEBIAN[name], directory)
@@ -228,22 +173,22 @@ def _install_server(name):
         raise CannotInstall("it can't be installed from here")
 
 
-def install_from_conda(package, directory, *options):
+def _install_from_conda(package, directory):
     """Install a conda-forge package into `directory`, or raise CannotInstall."""
     if not shutil.which("micromamba"):
         raise CannotInstall(f"micromamba is needed to install {package}")
     print(f"Installing {package} into a private folder ...", flush=True)
     directory.parent.mkdir(parents=True, exist_ok=True)
     arguments = ["create", "-y", "-q", "-p", directory, "-c", "conda-forge", package]
-    run_script("micromamba", *arguments, *options)
+    _run_script("micromamba", *arguments)
 
 
 def _unpack(script, *arguments):
     arguments[-1].parent.mkdir(parents=True, exist_ok=True)
-    run_script(script, *arguments)
+    _run_script(script, *arguments)
 
 
-def run_script(*command):
+def _run_script(*command):
     """Run a command with its output hidden. Raise CannotInstall if it fails."""
     process = subprocess.run(
         command, capture_output=True, text=True, stdin=subprocess.DEVNULL
@@ -257,45 +202,4 @@ def _has_client_library():
     names = ["mysqlclient", "libmariadb", "mariadb"]
     if not shutil.which("pkg-config"):
         return False
-    return any(bootstrap.succeeds(["pkg-config", "--exists", name]) for name in names)
-
-
-def _has_headers(python):
-    script = "import sysconfig; print(sysconfig.get_path('include'))"
-    process = subprocess.run(
-        [python.path, "-c", script], capture_output=True, text=True
-    )
-    return Path(process.stdout.strip(), "Python.h").exists()
-
-
-def _inspect_interpreter(path):
-    """Run the Python at `path` and return its Interpreter, or None if it doesn't work."""
-    script = (
-        "import sys, sysconfig; print(*sys.version_info[:3], "
-        "'--enable-optimizations' in str(sysconfig.get_config_var('CONFIG_ARGS')), "
-        "sys.executable)"
-    )
-    try:
-        process = subprocess.run([path, "-c", script], capture_output=True, text=True)
-    except OSError:
-        return None
-    fields = process.stdout.split(maxsplit=4)
-    if process.returncode != 0 or len(fields) != 5:
-        return None
-    path = fields[4].strip()
-    # Only pyenv builds count as slow, because distributions optimize Python with other flags.
-    is_slow = fields[3] == "False" and "pyenv" in path
-    version = tuple(map(int, fields[:3]))
-    return Interpreter(path, version, is_slow)
-
-
-def _pyenv_interpreters(series):
-    """Return the paths of pyenv's interpreters for a version such as "3.13", newest first."""
-    if not shutil.which("pyenv"):
-        return []
-    listing = subprocess.run(["pyenv", "root"], capture_output=True, text=True)
-    versions = Path(listing.stdout.strip() or os.devnull, "versions")
-    paths = [path for path in versions.glob(f"{series}.*") if path.name.count(".") == 2]
-    paths = [path for path in paths if path.name.rpartition(".")[2].isdigit()]
-    paths.sort(key=lambda path: int(path.name.rpartition(".")[2]), reverse=True)
-    return [str(path / "bin" / "python") for path in paths]
+    return any(succeeds(["pkg-config", "--exists", name]) for name in names)

@@ -6,10 +6,10 @@ import sys
 import tarfile
 import zipfile
 
+import django
 import pytest
 
 from tests.support.processes import ROOT
-from tests.support.runner.environments import DJANGO_BY_PYTHON
 
 
 @pytest.fixture(scope="module")
@@ -89,12 +89,12 @@ def test_licence(metadata, wheel):
     assert any(name.endswith("/licenses/LICENSE") for name in wheel.namelist())
 
 
-def test_classifiers_match_the_test_matrix(metadata):
+def test_classifiers_name_the_tested_versions(metadata):
     classifiers = metadata.get_all("Classifier")
     pythons = [c.rpartition(" ")[2] for c in classifiers if "Python :: 3." in c]
     djangos = [c.rpartition(" ")[2] for c in classifiers if "Django :: " in c]
-    assert pythons == list(DJANGO_BY_PYTHON)
-    assert djangos == list(dict.fromkeys(DJANGO_BY_PYTHON.values()))
+    assert pythons == [(ROOT / ".python-version").read_text().strip()]
+    assert djangos == ["{}.{}".format(*django.VERSION)]
 
 
 def test_core_needs_no_driver(metadata):
@@ -106,5 +106,5 @@ def test_core_needs_no_driver(metadata):
     names = {
         requirement.partition("<")[0].partition(">")[0].lower() for requirement in core
     }
-    assert names == {"cronsim", "django", "rich"}
+    assert names == {"cronsim", "django", "prettytable", "tqdm"}
     assert {"postgres", "mysql", "dev"} <= set(metadata.get_all("Provides-Extra"))
