@@ -1,6 +1,6 @@
 """Start the README's demo and test commands in a supported Python.
 
-Older Pythons run this module too, so it must not use newer syntax.
+Older Pythons run this module too, so it uses only what Python 3.6 has.
 """
 
 import os
@@ -42,11 +42,11 @@ def find_supported_python(name):
 
 def succeeds(command):
     """Run a command with its output hidden, and return whether it exited with status 0."""
+    null = subprocess.DEVNULL
     try:
-        process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True)
+        return subprocess.call(command, stdin=null, stdout=null, stderr=null) == 0
     except OSError:
         return False
-    return process.returncode == 0
 
 
 def replace_process(command):
