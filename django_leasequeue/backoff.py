@@ -105,7 +105,7 @@ class Fixed:
 
 # A custom backoff is a callable that takes the number of the failed attempt (starting
 # at 1) and returns the delay.
-Backoff = Exponential | Linear | Fixed | Callable[[int], Duration]
+type Backoff = Exponential | Linear | Fixed | Callable[[int], Duration]
 
 
 class BrokenBackoff(LeaseQueueError):

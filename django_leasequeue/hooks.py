@@ -12,7 +12,7 @@ from django_leasequeue.utils import user_code
 from django_leasequeue.utils.user_code import convert_exit_to_import_error
 
 #: A callback is a sync or async function that takes an EndedRun, or its dotted path.
-Callback = Callable[["EndedRun"], Any] | str
+type Callback = Callable[[EndedRun], Any] | str
 
 # The task options that specify callbacks. Workers call them after storing a run's outcome.
 CALLBACK_OPTIONS = ("on_success", "on_failure", "on_retry")
@@ -65,7 +65,7 @@ class EndedRunWithoutResult(EndedRun):
         return f"<EndedRun of job {self.job_id}, without a result: {self.problem}>"
 
 
-BeforeOutcome = Callable[[Any, EndedRun | None], Callable[[], object] | None]
+type BeforeOutcome = Callable[[Any, EndedRun | None], Callable[[], object] | None]
 
 
 def check_callback(label: str, callback: Any) -> None:

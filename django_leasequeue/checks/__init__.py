@@ -28,7 +28,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.utils import storable_text
 
-Check = Callable[..., list[CheckMessage]]
+type Check = Callable[..., list[CheckMessage]]
 CHECKS: list[Check] = []
 
 

@@ -268,7 +268,7 @@ class RetentionRule:
     count: int | None = None
 
 
-RetentionRules = dict[Status, RetentionRule]
+type RetentionRules = dict[Status, RetentionRule]
 
 
 class RetentionSetting(NamedTuple):

@@ -8,7 +8,7 @@ from django_leasequeue.db.claim_order import claim_sort_key
 
 # A timestamp in the form that is fastest to read from each database: epoch seconds, a
 # string or a datetime.
-RawTimestamp = float | str | datetime
+type RawTimestamp = float | str | datetime
 
 
 class ClaimedJobRow(NamedTuple):

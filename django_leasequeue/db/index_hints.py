@@ -15,10 +15,12 @@ from django.db.models import Model, QuerySet, TextField
 
 from django_leasequeue.utils.caller_warnings import warn_at_caller
 from django_leasequeue.utils.private_api.connections import get_execute_wrappers
-from django_leasequeue.utils.private_api.querysets import AnyQuerySet, with_table_hint
+from django_leasequeue.utils.private_api.querysets import with_table_hint
 
 
-def force_index(rows: AnyQuerySet, index: str = "PRIMARY") -> AnyQuerySet:
+def force_index[AnyQuerySet: QuerySet[Model, object]](
+    rows: AnyQuerySet, index: str = "PRIMARY"
+) -> AnyQuerySet:
     """Return a queryset whose SELECT uses this index on MySQL and MariaDB, also as a subquery.
 
     For update() and delete(), use force_index_in_writes().
@@ -28,7 +30,9 @@ def force_index(rows: AnyQuerySet, index: str = "PRIMARY") -> AnyQuerySet:
     return with_table_hint(rows, f"FORCE INDEX ({index})")
 
 
-def force_primary_key(rows: AnyQuerySet) -> AnyQuerySet:
+def force_primary_key[AnyQuerySet: QuerySet[Model, object]](
+    rows: AnyQuerySet,
+) -> AnyQuerySet:
     """Like force_index(), but also keep SQLite from reading a whole queue to find some ids."""
     if connections[rows.db].vendor == "sqlite":
         return with_table_hint(rows, "NOT INDEXED")

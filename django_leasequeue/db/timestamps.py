@@ -13,7 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.sql.compiler import SQLCompiler
 
 # The return type of as_sql(): the SQL and its parameters.
-CompiledSQL = tuple[str, Any]
+type CompiledSQL = tuple[str, Any]
 
 _DATETIME_FIELD = models.DateTimeField()
 _TIMESTAMPTZ_OID = 1184

@@ -13,7 +13,7 @@ from typing import Any
 from django.db.models import QuerySet
 
 # The calls that set each pause, by (database, model, name).
-_Pauses = dict[tuple[str, type, str], list[Callable[[], bool]]]
+type _Pauses = dict[tuple[str, type, str], list[Callable[[], bool]]]
 _pauses: ContextVar[_Pauses | None] = ContextVar("leasequeue_pauses", default=None)
 
 

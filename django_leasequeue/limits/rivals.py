@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-SortKey = tuple[int, db.RawTimestamp, int]
+# See claim_sort_key(). The times of one database have the same type, and so are comparable.
+type SortKey = tuple[int, Any, int]
 
 
 @dataclass(frozen=True, slots=True)

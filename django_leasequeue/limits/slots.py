@@ -61,7 +61,7 @@ _STATE_AFTER_WAKING = {
 }
 # A run that counts towards a concurrency limit, as (job id, the job's claim count). The
 # claim count distinguishes this run from later runs of the same job.
-SlotHolder = tuple[int, int]
+type SlotHolder = tuple[int, int]
 
 
 def get_job_ids_holding_slots(rows: QuerySet[Job], key: str) -> list[int]:

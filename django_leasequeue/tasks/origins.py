@@ -16,7 +16,7 @@ from django_leasequeue.utils.storable_text import make_storable_text
 MAX_DISPATCHED_BY_LENGTH = 255
 # A description of what dispatched a job, or a function that returns one. The function
 # is only called when the description needs to be stored.
-DispatchOrigin = str | Callable[[], str]
+type DispatchOrigin = str | Callable[[], str]
 # These management commands aren't stored in `Job.dispatched_by`, because they only
 # serve requests or run jobs or tests. Their names wouldn't show where a job came from.
 _IGNORED_COMMANDS = {"runserver", "runserver_plus", "testserver", "runjobs", "test"}

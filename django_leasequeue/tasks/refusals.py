@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from traceback import format_exception
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from django.db import Error
 
@@ -17,8 +17,6 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.tasks.values.redaction import Secrets
-
-T = TypeVar("T")
 
 
 def describe_refusal(error: BaseException) -> str:
@@ -60,7 +58,7 @@ class ErrorRedactor(NamedTuple):
         """Return the error's message for the user."""
         return self.redact(describe_refusal(error))
 
-    def call(self, function: Callable[..., T], *args: Any) -> T:
+    def call[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a function, and replace an error that quotes a secret with a ValueError."""
         try:
             return function(*args)

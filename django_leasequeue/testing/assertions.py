@@ -160,7 +160,7 @@ def _describe_job(job: Job) -> str:
 # --- Idempotency checks
 
 # A snapshot of the database: {model label: {primary key: {column: value}}}.
-DatabaseSnapshot = dict[str, dict[Any, dict[str, Any]]]
+type DatabaseSnapshot = dict[str, dict[Any, dict[str, Any]]]
 
 
 def assert_idempotent(

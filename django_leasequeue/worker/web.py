@@ -41,8 +41,8 @@ from django_leasequeue.worker.stopping import NOTHING_IS_DUE, StopLevel
 from django_leasequeue.worker.threads import handle_thread_failures, without_tracing
 from django_leasequeue.worker.timed import record_timed_start
 
-Status = Literal["drained", "time_up", "busy", "error"]
-DatabaseCheck = Callable[[str], None]
+type Status = Literal["drained", "time_up", "busy", "error"]
+type DatabaseCheck = Callable[[str], None]
 
 
 class RunReport(NamedTuple):

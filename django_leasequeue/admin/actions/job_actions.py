@@ -108,7 +108,7 @@ class JobCancelForm(forms.Form):
         return {"terminate": True} if self.cleaned_data["terminate"] else {}
 
 
-ActionForm = JobCancelForm | JobChangeForm
+type ActionForm = JobCancelForm | JobChangeForm
 
 
 def _make_changelist_action(

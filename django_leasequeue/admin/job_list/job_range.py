@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import QuerySet
@@ -61,7 +61,6 @@ MAX_INDEX_ENTRIES_READ = 20_000
 # combination of queue and task. These constants limit the number of such lookups.
 MAX_QUEUE_TASK_PAIRS, MAX_QUEUES = 200, 200
 # The row type of a queryset: a model instance, or a value from values_list().
-RowT = TypeVar("RowT")
 
 
 class IndexableJobFilters(NamedTuple):
@@ -89,7 +88,7 @@ class IdRange(NamedTuple):
     high: int | None = None
     oldest_first: bool = False
 
-    def filter_jobs(self, jobs: QuerySet[Job, RowT]) -> QuerySet[Job, RowT]:
+    def filter_jobs[RowT](self, jobs: QuerySet[Job, RowT]) -> QuerySet[Job, RowT]:
         """Filter a queryset to the jobs in this range."""
         if self.low is not None:
             jobs = jobs.filter(pk__gte=self.low)

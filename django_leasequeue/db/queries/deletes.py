@@ -58,8 +58,8 @@ if TYPE_CHECKING:
 # Seconds to wait for locks on a job's index entries and on related rows of other
 # models. If the wait times out, the job is not deleted.
 _LOCK_TIMEOUT_SECONDS = 1
-FindJobsToKeepCallback = Callable[[list[int]], set[int]]
-LockRowsCallback = Callable[[list[int], QuerySet["Job", Any]], list[Any]]
+type FindJobsToKeepCallback = Callable[[list[int]], set[int]]
+type LockRowsCallback = Callable[[list[int], QuerySet[Job, Any]], list[Any]]
 
 
 def delete_jobs(

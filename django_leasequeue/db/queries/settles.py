@@ -32,7 +32,7 @@ MAX_TOTAL_RESULT_LENGTH = 32 * 2**20
 # A successful run of a job, as (lease token in hex, encoded result, timing). The timing
 # is the delay from the claim to the start, and the duration, both in microseconds. This
 # is a plain tuple because a NamedTuple is slow to create.
-SuccessfulRun = tuple[str, str | None, tuple[int, int] | None]
+type SuccessfulRun = tuple[str, str | None, tuple[int, int] | None]
 
 
 class _UnexpectedRowCount(Exception):

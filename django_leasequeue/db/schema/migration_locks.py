@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import Error, connections
 
@@ -25,8 +25,6 @@ from django_leasequeue.db.transactions import (
     limit_busy_timeout,
     limit_mysql_timeout,
 )
-
-T = TypeVar("T")
 
 # The length of each wait, and of the pause after it. This is longer than PostgreSQL's
 # default deadlock_timeout, after which autovacuum gives way.
@@ -57,7 +55,7 @@ class MigrationLockWaiter:
         self._is_executing = False
         self._last_report = ""
 
-    def run(self, migrate: Callable[[], T]) -> T:
+    def run[T](self, migrate: Callable[[], T]) -> T:
         """Call `migrate`. In a transaction on PostgreSQL, it may be rolled back and repeated."""
         connection = self._connection
         if connection.vendor != "sqlite":
@@ -68,7 +66,7 @@ class MigrationLockWaiter:
         with connection.execute_wrapper(self._execute):
             return migrate()
 
-    def _run_in_savepoint(self, migrate: Callable[[], T]) -> T:
+    def _run_in_savepoint[T](self, migrate: Callable[[], T]) -> T:
         """Call `migrate`, and release all its locks if it fails."""
         failed_on_second_table = self._table and self._locked_tables - {self._table}
         self._locked_tables.clear()
@@ -102,7 +100,7 @@ class MigrationLockWaiter:
         finally:
             self._is_executing = False
 
-    def _execute_in_transaction(self, statement: Callable[[], T]) -> T:
+    def _execute_in_transaction[T](self, statement: Callable[[], T]) -> T:
         """Run a statement once, with a shorter wait if another table is locked already."""
         if self._table:
             self._locked_tables.add(self._table)
@@ -111,7 +109,7 @@ class MigrationLockWaiter:
         with _limit_lock_wait(self._connection, _SECOND_TABLE_WAIT_SECONDS):
             return statement()
 
-    def _execute_alone(self, statement: Callable[[], T]) -> T | None:
+    def _execute_alone[T](self, statement: Callable[[], T]) -> T | None:
         """Repeat a statement until it gets its locks."""
         connection = self._connection
 
@@ -131,7 +129,7 @@ class MigrationLockWaiter:
             self._report(f"Skipping a change that was made earlier: {error.args[1]}")
             return None
 
-    def _retry(
+    def _retry[T](
         self,
         attempt: Callable[[], T],
         should_retry: Callable[..., bool] = is_lock_conflict,

@@ -50,7 +50,7 @@ _REMOVABLE_STATUSES = sorted({Status.PENDING, *FINAL})
 _FINISHED_JOBS_INDEX_NAME = "leasequeue_finished"
 _MAX_ID = 2**63 - 1
 # A job's position in the pruning order: (finished_at, id).
-_PrunePosition = tuple[datetime, int]
+type _PrunePosition = tuple[datetime, int]
 
 
 class _RetentionGroup(NamedTuple):

@@ -35,7 +35,7 @@ class DedupAcquireStatus(Enum):
 
 # A (status, job id) pair. After a conflict, the id is that of the job holding the dedup
 # id, or None if the caller's transaction can't see that job.
-DedupAcquireResult = tuple[DedupAcquireStatus, int | None]
+type DedupAcquireResult = tuple[DedupAcquireStatus, int | None]
 
 
 def retry_on_dedup_race(

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 # transaction.
 MAX_LOCK_WAIT_SECONDS = 0.25
 # Maps each concurrency key to the id of its newest job.
-NewestJobIdByKey = dict[str, int]
+type NewestJobIdByKey = dict[str, int]
 
 
 def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) -> None:

@@ -9,7 +9,7 @@ from django_leasequeue.jobs.errors.stored_logs import drop_oldest_logs
 
 WORKERS_LOST_CLASS_PATH = "django_leasequeue.exceptions.WorkersLost"
 UNKNOWN_TASK_CLASS_PATH = "django_leasequeue.exceptions.UnknownTask"
-ErrorEntry = dict[str, Any]
+type ErrorEntry = dict[str, Any]
 
 
 def append_error(

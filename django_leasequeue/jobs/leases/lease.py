@@ -62,7 +62,7 @@ class RenewalResult(NamedTuple):
 
 
 # A job's id and its processing_token.
-_IdAndToken = tuple[int, UUID | None]
+type _IdAndToken = tuple[int, UUID | None]
 
 
 class _LeaseExpiredDuringRenewal(Exception):

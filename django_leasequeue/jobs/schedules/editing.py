@@ -40,7 +40,7 @@ _SCHEDULE_TIMING_COLUMNS = {
     "paused_at",
 }
 # A callback that receives the locked schedules, and raises if the caller may not change them.
-ScheduleChangeValidator = Callable[[list["Schedule"]], None]
+type ScheduleChangeValidator = Callable[[list[Schedule]], None]
 
 
 def write_transaction(rows: QuerySet[Schedule]) -> AbstractContextManager[None]:

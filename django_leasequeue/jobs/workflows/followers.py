@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from functools import cache, partial
 from heapq import nsmallest
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Count, Max, Min, Q, QuerySet
 
@@ -182,7 +182,7 @@ def _get_dependent_jobs_to_check(rows: QuerySet[Job], ended: list[int]) -> set[i
     return affected
 
 
-def _filter_keys_by_finished_job(
+def _filter_keys_by_finished_job[Key](
     rows: QuerySet[Job], pairs: Iterable[tuple[Key, int]]
 ) -> set[Key]:
     """Given (key, job id) pairs, return the keys whose job is neither pending nor running."""
@@ -261,9 +261,8 @@ def get_awaited_job_states(
     return states
 
 
-Key = TypeVar("Key")
 # A group's jobs in one status, as (status, lowest id, count, highest id).
-_StatusCount = tuple[str, int, int, int]
+type _StatusCount = tuple[str, int, int, int]
 
 
 class CancelledDependentJobs(NamedTuple):

@@ -40,7 +40,7 @@ _TALLY_DELAY = timedelta(minutes=3)
 _MAX_SECONDS_FROM_CLAIM = 3
 
 # The (status, queue, task) of finished jobs, which are the first columns of their index.
-_JobKinds = list[tuple[str, str, str]]
+type _JobKinds = list[tuple[str, str, str]]
 
 
 class OldSnapshot(NamedTuple):

@@ -51,7 +51,7 @@ _BATCH_SIZE = 500
 
 
 # Run statistics keyed by (queue, task).
-StatsByQueueAndTask = dict[tuple[str, str], RunStats]
+type StatsByQueueAndTask = dict[tuple[str, str], RunStats]
 
 
 class RunCountReport:

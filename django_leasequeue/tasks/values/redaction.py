@@ -51,7 +51,7 @@ _SAFE_URL_CHARACTERS = ("", "/", "/?:@!$'()*,", "/?:@!$'()*,;=&+#%[]")
 
 # The `redact` option: parameter names, or a function that takes a name and a value and
 # returns the value to display.
-RedactOption = tuple[str, ...] | Callable[[str, Any], Any]
+type RedactOption = tuple[str, ...] | Callable[[str, Any], Any]
 
 
 def normalize_redact_option(

@@ -61,7 +61,7 @@ _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.5
 
 # A function that stores an outcome on the database with the given alias. It must write in
 # the current thread, and may raise database errors.
-Settle = Callable[[ClaimedJob, Outcome, str], SettleResult]
+type Settle = Callable[[ClaimedJob, Outcome, str], SettleResult]
 
 
 def settle_with_writes(job: ClaimedJob, outcome: Outcome, using: str) -> SettleResult:

@@ -24,7 +24,7 @@ _POLL_SECONDS = 0.2
 
 
 # A generator that yields (future, timeout in seconds) for each wait, and returns a result.
-WaitGenerator = Generator[tuple[Future[Any], float], None, Any]
+type WaitGenerator = Generator[tuple[Future[Any], float], None, Any]
 
 
 def run_generator_blocking(generator: WaitGenerator) -> Any:

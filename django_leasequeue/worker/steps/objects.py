@@ -30,9 +30,9 @@ from django_leasequeue.worker.steps.classes import (
     get_loaded_classes,
 )
 
-Description = list[Any]
+type Description = list[Any]
 #: Called with the name of a class, when the task needs an instance that wasn't stored.
-OnMissing = Callable[[str], NoReturn]
+type OnMissing = Callable[[str], NoReturn]
 #: The name for a URL that was shortened. If OnMissing raises AttributeError, the task gets
 #: the short URL.
 FULL_URL = "full URL"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_leasequeue.worker.steps.loops import ResumableLoop
 
 #: Maps the stored name of each enclosing step and loop to its `Scope.stored_value`.
-Place = dict[str, Any]
+type Place = dict[str, Any]
 
 
 @dataclass(eq=False)

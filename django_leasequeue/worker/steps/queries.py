@@ -32,7 +32,7 @@ _MAX_QUERY_FAILURES = 3
 
 # A function of jobs/steps/records.py or jobs/steps/open_steps.py. Its first arguments are the job
 # table and the job.
-Query = Callable[..., Any]
+type Query = Callable[..., Any]
 
 
 class StepStoreUnavailable(Exception):
