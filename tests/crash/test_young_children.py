@@ -9,7 +9,12 @@ from django_leasequeue.states import Blocked, Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import claim, row
-from tests.support.scheduling import HALF_INTERVAL, INTERVAL, create_schedule
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_declared_schedule,
+    create_schedule,
+)
 from tests.support.shares import count_turns, flood
 from tests.support.workers import expire_leases
 from tests.tasks import add, announce_then_wait
@@ -73,9 +78,7 @@ def test_old_job_is_pruned_and_removed_schedule_disabled(start):
     # A child spends longer on the rows that must stay than on its job.
     for number in range(100):
         JobFactory(succeeded=True, task=f"a{number}", finished_at=DatabaseNow())
-        create_schedule(
-            origin="code", seen_at=DatabaseNow(DAY), name=f"a{number}", next_tick=None
-        )
+        create_declared_schedule(confirmed_ahead=DAY, name=f"a{number}", next_tick=None)
     create_old_job()
     create_removed_schedule()
     process = start()

@@ -8,6 +8,7 @@ from django_leasequeue import every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.schedules import firing
 from django_leasequeue.models import Duty, Job, Schedule
+from django_leasequeue.models.schedule import Declaration, schedule_fingerprint
 from tests import tasks
 
 SECOND = timedelta(seconds=1)
@@ -45,6 +46,17 @@ def create_schedule(
     }
     values.setdefault("next_tick", created_at)
     return Schedule.objects.create(name=name, **values)
+
+
+def create_declared_schedule(rule=None, *, confirmed_ahead=0, **columns):
+    """Create a schedule that a worker with other code has just confirmed."""
+    seen_at = DatabaseNow(confirmed_ahead)
+    schedule = create_schedule(rule, origin="code", seen_at=seen_at, **columns)
+    fingerprint = schedule_fingerprint(schedule.name, schedule.digest)
+    Declaration.objects.create(
+        digest=fingerprint, fingerprints=fingerprint, seen_at=seen_at
+    )
+    return schedule
 
 
 def put_schedule(name="s", when=None, task=tasks.add, args=(1, 2), **options):

@@ -14,6 +14,7 @@ from django_leasequeue.admin import base
 from django_leasequeue.admin.schedules.schedule_form import ScheduleForm
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.action_requests import grant_permissions
@@ -23,6 +24,7 @@ from tests.support.job_rows import row
 from tests.support.scheduling import (
     HALF_INTERVAL,
     INTERVAL,
+    create_declared_schedule,
     create_schedule,
     database_now,
     fire_schedule,
@@ -395,8 +397,7 @@ def test_disable_and_enable_schedule(admin_client):
 
 
 def test_schedules_defined_in_code_are_read_only(admin_client):
-    code = {"origin": "code", "seen_at": DatabaseNow()}
-    schedule = create_schedule(cron("0 3 * * *", args=[1, 2]), **code)
+    schedule = create_declared_schedule(cron("0 3 * * *", args=[1, 2]))
     html = page(admin_client, schedule_url(schedule))
     assert 'name="_save"' not in html and "deletelink" not in html
     assert field_text(html, "expression") == "0 3 * * *"
@@ -415,8 +416,9 @@ def test_schedules_defined_in_code_are_read_only(admin_client):
     }
     admin_client.post(SCHEDULES, confirmation)
     assert Schedule.objects.get() == schedule
-    for gone in ({"enabled": False}, {"enabled": True, "seen_at": DatabaseNow(-200)}):
-        Schedule.objects.update(**gone)
+    for enabled, age in [(False, 0), (True, 200)]:
+        Schedule.objects.update(enabled=enabled, seen_at=DatabaseNow(-age))
+        Declaration.objects.update(seen_at=DatabaseNow(-age))
         assert "Are you sure" in run_action(admin_client, "delete_selected", schedule)
         assert "deletelink" in page(admin_client, schedule_url(schedule))
 

@@ -32,7 +32,12 @@ from tests.support.job_rows import (
     table,
     temporary_task,
 )
-from tests.support.scheduling import INTERVAL, create_schedule, fire_schedule
+from tests.support.scheduling import (
+    INTERVAL,
+    create_declared_schedule,
+    create_schedule,
+    fire_schedule,
+)
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
@@ -406,7 +411,7 @@ def test_no_such_job(jobs, verb):
 
 
 def test_control_sequences_and_markup_are_escaped(jobs):
-    """No subcommand lets the terminal or the rich library interpret a job's text."""
+    """No subcommand lets the terminal interpret a job's text."""
     error = {
         "exception_class": ESCAPE_SEQUENCES,
         "message": ESCAPE_SEQUENCES,
@@ -951,7 +956,7 @@ def test_schedule_lifecycle(jobs):
     ],
 )
 def test_schedules_rejects_invalid_usage(jobs, arguments, code, text):
-    declared = create_schedule(origin="code", seen_at=DatabaseNow())
+    declared = create_declared_schedule()
     output = jobs("schedules", *arguments.split())
     assert output.code == code and text in output.err
     assert Schedule.objects.get() == declared

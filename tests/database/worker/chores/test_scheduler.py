@@ -28,6 +28,7 @@ from tests.support.scheduling import (
     HALF_INTERVAL,
     INTERVAL,
     MANY_INTERVALS,
+    create_declared_schedule,
     create_schedule,
     fire_schedule,
     job_ticks,
@@ -71,10 +72,10 @@ def test_scheduler_without_schedules_holds_no_connection(default_scheduler):
     assert len([sql for sql in sent if "leasequeue_schedule" in sql]) == 1
 
 
-def create_declared_schedule(name, module="tests.tasks"):
+def create_due_schedule(name, module="tests.tasks"):
     """Create a due schedule, which a worker with other code has just confirmed."""
-    columns = {"origin": "code", "module": module, "seen_at": DatabaseNow()}
-    return create_schedule(name=name, ago=INTERVAL + HALF_INTERVAL, **columns)
+    ago = INTERVAL + HALF_INTERVAL
+    return create_declared_schedule(name=name, module=module, ago=ago)
 
 
 def declare_in_code(monkeypatch, name):
@@ -98,9 +99,9 @@ def test_schedule_from_code_fires_only_in_workers_that_declare_it(
         assert worker.run_once() > 1
         return set(Job.objects.values_list("schedule", flat=True))
 
-    create_declared_schedule("old")
-    create_declared_schedule("new")
-    create_declared_schedule("foreign", module="other_project.tasks")
+    create_due_schedule("old")
+    create_due_schedule("new")
+    create_due_schedule("foreign", module="other_project.tasks")
     create_schedule(name="admin", ago=INTERVAL + HALF_INTERVAL)
     try:
         assert run_worker("new") == {"new", "foreign", "admin"}
@@ -111,7 +112,7 @@ def test_schedule_from_code_fires_only_in_workers_that_declare_it(
 
 def test_undeclared_schedules_do_not_delay_others(default_scheduler):
     for number in range(200):
-        create_declared_schedule(f"old-{number}")
+        create_due_schedule(f"old-{number}")
     create_schedule(
         name="admin", ago=INTERVAL + HALF_INTERVAL, next_tick=DatabaseNow(-60)
     )
@@ -126,7 +127,7 @@ def test_schedule_fires_under_the_former_name_of_its_task(monkeypatch):
     ) as task:
         declared = {"new": (task.options, rule)}
         monkeypatch.setattr(registry, "get_declared_schedules", lambda: declared)
-        create_declared_schedule("old")
+        create_due_schedule("old")
         Schedule.objects.update(task="old", args=[])
         Scheduler("default", sync_at=float("inf")).run_once()
     statement_timeout.remove_statement_timeout("default")
