@@ -108,7 +108,6 @@ if DATABASE == "sqlite" and "LEASEQUEUE_TEST_RUN" in os.environ:
 
 DATABASES = {alias: _database_settings(alias) for alias in ("default", "other")}
 LEASEQUEUE = json.loads(os.environ.get("LEASEQUEUE_TEST_SETTINGS", "{}"))
-# On Django 5.2, the backport of django.tasks reads this setting.
 TASKS = {
     "default": {
         "BACKEND": "django_leasequeue.backend.LeaseQueueBackend",

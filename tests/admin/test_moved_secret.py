@@ -143,7 +143,7 @@ def test_declared_schedule(shows_user, version):
         assert shows_user() == (new is old)
 
 
-def test_declared_schedule_that_the_last_release_has_stored_again(shows_user):
+def test_declared_schedule_that_0_6_0_has_stored_again(shows_user):
     with deploy("first", schedule=hourly("annabel", SECRET)):
         declare("default")
     Schedule.objects.update(args=[SECRET, "annabel"])

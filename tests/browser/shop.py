@@ -86,7 +86,7 @@ def create_rows():
                 STOCKTAKE_TASK,
                 MONTHLY_REPORT_TASK,
             ],
-            versions={"python": "3.13.1", "django": "6.1.3"},
+            versions={"python": "3.15.1", "django": "6.1.4"},
             threads=THREADS,
             busy_threads=THREADS,
             async_tasks=100,

@@ -74,8 +74,7 @@ class JobFactory(factory.django.DjangoModelFactory):
     def _create(cls, model_class, *args, using="default", **kwargs):
         jobs = model_class.objects.using(using)
         # Fetch the row again to turn the expressions into datetimes. refresh_from_db()
-        # would skip the fields that Django 6 defers on databases without INSERT ...
-        # RETURNING.
+        # would skip the fields that Django defers on databases without INSERT ... RETURNING.
         return jobs.get(pk=jobs.create(*args, **kwargs).pk)
 
 
@@ -88,7 +87,7 @@ def make_worker(*, using="default", **values):
             "pid": 7,
             "queues": ["mail", "*"],
             "tasks": ["tests.tasks.add"],
-            "versions": {"python": "3.13"},
+            "versions": {"python": "3.15"},
             "started_at": DatabaseNow(-timedelta(hours=2)),
             "last_seen_at": DatabaseNow(-timedelta(seconds=3)),
             **values,

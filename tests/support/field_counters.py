@@ -1,8 +1,8 @@
 """Keep Django's field counters from slowing down every query of a test process.
 
 Each new Field increments an attribute of the Field class, and migrations create thousands
-of them. Since Python 3.13, a class that has changed 1,000 times permanently loses its
-attribute cache, as do its subclasses. That costs the tests about 5% of their time.
+of them. A class that has changed 1,000 times permanently loses its attribute cache, as do
+its subclasses. That costs the tests about 5% of their time.
 """
 
 from types import FunctionType

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from glob import iglob
 from pathlib import Path
 
 from django.db import OperationalError
@@ -24,8 +23,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def _read_proc_stats(pattern):
     """Yield (path, (state, parent pid, process group)) for each matching stat file in /proc."""
-    # Avoid Path.glob(), which on Python 3.11 aborts if a process exits during the scan.
-    for path in map(Path, iglob(f"/proc/{pattern}")):
+    for path in Path("/proc").glob(pattern):
         try:
             # Parse the fields after the command name, which may contain any character.
             yield path, path.read_text().rpartition(")")[2].split()[:3]

@@ -107,8 +107,6 @@ def test_times_of_rows(create_row, models, poll):
     assert [get_progress(row) for row in ended] == [(False, 0)] * 3
 
 
-# With an older Celery, "run" starts the system checks, which query each database.
-@pytest.mark.django_db(databases=["default", "other"])
 def test_changes_and_admin_actions_take_effect(app, create_row, models, poll):
     from django_celery_beat.admin import PeriodicTaskAdmin
 

@@ -173,7 +173,7 @@ def test_chord_fails_after_its_max_retries():
     run_jobs(through=30, raises=False)
     assert not Job.objects.filter(task=UNLOCK, finished_at=None).exists()
     assert Job.objects.filter(task=UNLOCK, status="failed").exists()
-    assert result.state in ("FAILURE", "PENDING")  # Celery 5.6 leaves the body pending.
+    assert result.state == "FAILURE"
 
 
 def test_chord_outlasts_the_jobs_of_its_first_tasks():

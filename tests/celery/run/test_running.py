@@ -387,7 +387,7 @@ def test_task_that_always_crashes_fails_in_the_end(
     assert len(failures) == 1
 
 
-def test_retry_on_worker_lost_follows_the_version_of_celery(celery_task):
+def test_retry_on_worker_lost_retries_as_a_new_job(celery_task):
     @celery_task(bind=True, retry_on_worker_lost=True)
     def count(self):
         return self.request.retries
@@ -395,10 +395,7 @@ def test_retry_on_worker_lost_follows_the_version_of_celery(celery_task):
     result = count.delay()
     with simulate_crash():
         run_all()
-    if hasattr(Task, "retry_on_worker_lost"):
-        assert (result.get(), get_statuses()) == (1, ["failed", "succeeded"])
-    else:
-        assert result.state == "FAILURE"
+    assert (result.get(), get_statuses()) == (1, ["failed", "succeeded"])
 
 
 def test_run_that_lost_its_lease_does_not_continue_its_chain(celery_task):

@@ -427,7 +427,6 @@ def test_job_of_another_queue_is_ignored(selection):
 
 
 def test_notification_without_queue_wakes_workers_of_any_queue():
-    """The triggers of earlier releases send such notifications too."""
     with open_listener(queues="mail") as listener:
         sleep_until_waiting(listener)
         db.notify_workers("default", Job._meta.db_table)

@@ -1,9 +1,10 @@
 """Tests for Job.dispatched_by, which records who or what dispatched a job."""
 
+from inspect import iscoroutinefunction
 from types import SimpleNamespace
 
 import pytest
-from asgiref.sync import async_to_sync, iscoroutinefunction
+from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.contrib.auth import alogout, login
 from django.contrib.auth.middleware import AuthenticationMiddleware

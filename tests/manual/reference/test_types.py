@@ -2,7 +2,7 @@
 
 import re
 
-import pytest
+from django.tasks import task
 from django.utils.module_loading import import_string
 
 from tests.support.processes import ROOT
@@ -15,5 +15,4 @@ def test_the_types_can_be_imported():
 
 
 def test_the_typed_decorator_is_that_of_django():
-    tasks = pytest.importorskip("django.tasks")
-    assert import_string("django_leasequeue.backend.typed.task") is tasks.task
+    assert import_string("django_leasequeue.backend.typed.task") is task

@@ -1,6 +1,6 @@
 """Test settings that simulate Windows by removing the APIs that it lacks from this process.
 
-The list follows the availability notes in the documentation of Python 3.11.
+The list follows the availability notes in Python's documentation.
 """
 
 import asyncio  # noqa: F401
@@ -20,7 +20,7 @@ from tests.settings import *  # noqa: F403
 # imported first, because they choose a platform-specific implementation at import time.
 MISSING_ON_WINDOWS = {
     faulthandler: "register unregister",
-    os: "fork get_blocking killpg memfd_create pipe2 register_at_fork set_blocking setsid sysconf",
+    os: "fork killpg memfd_create pipe2 register_at_fork setsid sysconf",
     select: "epoll poll",
     selectors: "EpollSelector PollSelector",
     signal: "SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGUSR1 SIGUSR2 "

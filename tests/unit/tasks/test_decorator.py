@@ -5,11 +5,12 @@ import copy
 import pickle
 from datetime import UTC, datetime
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import get_type_hints
 from unittest import mock
 
 import pytest
-from asgiref.sync import async_to_sync, iscoroutinefunction
+from asgiref.sync import async_to_sync
 from django.contrib import admin
 from django.dispatch import Signal, receiver
 

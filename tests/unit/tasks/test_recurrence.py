@@ -5,7 +5,6 @@ from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
 
 import pytest
-from cronsim import CronSim, CronSimError
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -54,9 +53,6 @@ def test_plus_requires_both_day_fields():
             "2026-11-13",
             "2027-08-13",
         ]
-        # Earlier releases pass the expression to cronsim, and must not fire it at all.
-        with pytest.raises(CronSimError):
-            CronSim(text, start)
     assert next(CronTimes("0 0 13 * FRI", "UTC").after(start)) == utc(2026, 1, 2)
 
 

@@ -166,7 +166,7 @@ def test_foreign_key_unknown_to_django_keeps_row(settings):
     ("on_delete", "ids"),
     [
         (models.CASCADE, ["leasequeue.E305"]),
-        (getattr(models, "DB_CASCADE", models.CASCADE), ["leasequeue.E305"]),
+        (models.DB_CASCADE, ["leasequeue.E305"]),
         (models.SET_NULL, []),
     ],
 )

@@ -251,7 +251,7 @@ def test_several_dispatches_to_one_holder(inside):
 @with_and_without_transaction
 @pytest.mark.parametrize("state", ["new", *TRAITS])
 def test_query_count_is_independent_of_batch_size(inside, state):
-    """Apart from INSERTs, a batch of 60 ids takes as many statements as one of 20."""
+    """A batch of 60 ids takes as many statements as one of 20."""
     counts = []
     for size in (20, 60):
         Job.objects.all().delete()
@@ -263,11 +263,9 @@ def test_query_count_is_independent_of_batch_size(inside, state):
             outcomes = {item.outcome for item in dispatch_many(specs, inside)}
         assert outcomes == {"added" if state in ("new", "succeeded") else "skipped"}
         inserts = [item for item in sent if item.startswith("INSERT")]
-        # Django 5.2 assumes a limit of 999 parameters on SQLite, and so splits an
-        # INSERT of 60 rows.
-        assert len(inserts) <= 3
-        counts.append(len(sent) - len(inserts))
-    assert counts[0] == counts[1] <= 16
+        assert len(inserts) <= 3 and len(sent) - len(inserts) <= 16
+        counts.append(len(sent))
+    assert counts[0] == counts[1]
 
 
 @pytest.mark.parametrize("known", [0, 1000])

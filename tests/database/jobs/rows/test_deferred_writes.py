@@ -226,7 +226,6 @@ def test_failed_cancel_request_is_not_reported_as_requested(
 
 
 def test_on_commit_errors_are_logged_and_other_callbacks_run(caplog):
-    """Django 5.2 needs a robust callback's `__qualname__` to log its error."""
     job, _ = create_running_job()
     called = []
     with (

@@ -295,8 +295,6 @@ def test_manual_actions_do_not_start_blocked_follower():
         run_job(job.pk)
     assert claim() == []
     assert {one.name: one.blocked for one in figures("default").queues}["night"] == 1
-    # Release 0.1.0 reads the GroupWait rows that have a group, so there must be none.
-    assert not GroupWait.objects.filter(group__gt="").exists()
 
 
 # --- Manual retries and dedup ids

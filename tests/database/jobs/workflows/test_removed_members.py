@@ -26,7 +26,7 @@ def collect():
 
 @pytest.fixture(params=["prune", "remove", "delete"])
 def remove(request, settings):
-    """Return a function that removes a member. delete() simulates an older release's prune."""
+    """Return a function that removes a member. delete() leaves no record of it."""
 
     def remove(job):
         if request.param == "prune":

@@ -282,7 +282,7 @@ def test_paused_task_stays_paused(code, kind):
 
 @each_kind
 @pytest.mark.parametrize(("old", "new", "count"), [(None, 2, 2), (5, 2, 2), (2, 5, 2)])
-def test_job_of_the_last_release_is_lowered_but_not_raised(code, kind, old, new, count):
+def test_job_of_0_6_0_is_lowered_but_not_raised(code, kind, old, new, count):
     with code(kind, old) as task:
         dispatch(6, task)
     forget_origins()
@@ -290,7 +290,7 @@ def test_job_of_the_last_release_is_lowered_but_not_raised(code, kind, old, new,
         assert len(work()) == count
 
 
-def test_job_of_the_last_release_with_another_key_does_not_get_the_tasks(code):
+def test_job_of_0_6_0_with_another_key_does_not_get_the_tasks(code):
     with code("key", 1) as task:
         dispatch(6, task, concurrency=Concurrency("own", 4))
         forget_origins()

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
@@ -19,7 +19,6 @@ pydantic = pytest.importorskip(
     "pydantic", reason="Requires the `language-models` extra"
 )
 pytestmark = [pytest.mark.server, pytest.mark.django_db]
-T = TypeVar("T")
 
 
 class Address(pydantic.BaseModel):
@@ -39,7 +38,7 @@ class Customer(pydantic.BaseModel):
         return len(self.addresses)
 
 
-class Page(pydantic.BaseModel, Generic[T]):
+class Page[T](pydantic.BaseModel):
     items: list[T]
 
 

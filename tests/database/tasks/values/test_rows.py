@@ -275,12 +275,10 @@ def test_atomic_task_fetches_inside_its_transaction(effect):
 
 
 def test_list_of_rows_costs_one_query(effects):
-    # Django 5.2 splits in_bulk() at SQLite's former limit of 999 parameters.
-    limit = connection.features.max_query_params or len(effects)
     with CaptureQueriesContext(connection) as queries:
         job = run_task(get_names, effects + effects[:1])
     assert job.result == [effect.name for effect in effects + effects[:1]]
-    assert count_effect_queries(queries) == 1 + (limit < len(effects))
+    assert count_effect_queries(queries) == 1
 
 
 def test_dispatch_many_reads_no_row(effects):

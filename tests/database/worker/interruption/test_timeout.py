@@ -111,9 +111,6 @@ def test_next_job_gets_working_connections_after_a_timeout(
 
     def count():
         until = clock.now() + DEADLINE
-        # Reuse one cursor. Django takes a lock to create a cursor, and Python 3.14 may
-        # leave that lock held if the interrupt arrives between its __enter__() and the
-        # body of the block.
         with connection.cursor() as cursor:
             while clock.now() < until:
                 cursor.execute("SELECT COUNT(*) FROM tests_effect")

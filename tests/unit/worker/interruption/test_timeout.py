@@ -381,8 +381,6 @@ def frequent_thread_switches():
 
 
 def spin(until):
-    # Keep the loop in a function of its own. On some Python versions, an interrupt at a
-    # loop's backward jump can escape an enclosing `try` in the same function.
     while clock.now() < until:
         pass
 

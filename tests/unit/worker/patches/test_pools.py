@@ -1,4 +1,4 @@
-"""pools: this version of Django accepts the options that it gives to a pool."""
+"""Tests that Django accepts the options that a worker gives to a pool."""
 
 from unittest import mock
 

@@ -4,9 +4,9 @@ import asyncio
 import os
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from inspect import iscoroutinefunction
 
 import pytest
-from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DataError, InterfaceError
 

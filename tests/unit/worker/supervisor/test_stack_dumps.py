@@ -31,7 +31,7 @@ def dump_from_task(tmp_path):
         thread = threading.Thread(target=prüfen, args=[depth])
         thread.start()
         thread.join()
-        # Python 3.14 may truncate a thread's name inside a character.
+        # faulthandler may truncate a thread's name inside a character.
         text = (tmp_path / "dump").read_text(errors="replace")
         return text, TaskThread(thread.ident, __file__, "prüfen")
 
