@@ -14,7 +14,7 @@ MAX_LATENCY_SAMPLES = 100
 # A bulk dispatch gets this many times more jobs, so that it lasts long enough to time.
 MANY_SCALE = 10
 
-DispatchOne = Callable[[int], object]
+type DispatchOne = Callable[[int], object]
 
 
 def warm_up(dispatch: DispatchOne) -> None:

@@ -58,7 +58,7 @@ COLUMNS = ("jobs/s", "worker CPU, µs", "context switches", "server CPU, µs")
 # If this function does nothing, a job inherits the previous job's session. See apps.py.
 RESET_FUNCTION = "worker.connections.job_connections._end_session"
 # Measures a kind of job once, and returns a figure for each column. SQLite has no server.
-Measure = Callable[[str], list[float]]
+type Measure = Callable[[str], list[float]]
 
 
 def main() -> int:

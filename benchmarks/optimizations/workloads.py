@@ -19,9 +19,9 @@ from benchmarks.preload import project
 from benchmarks.preload.measures import preloading_setup
 
 # Figures by name. Lower is better.
-Costs = dict[str, float]
-Measure = Callable[[], Costs]
-Workload = Callable[[str, int], AbstractContextManager[Measure]]
+type Costs = dict[str, float]
+type Measure = Callable[[], Costs]
+type Workload = Callable[[str, int], AbstractContextManager[Measure]]
 
 # These take ten seconds, and so include a worker's periodic checks.
 _MAX_STEADY_JOBS = 200

@@ -22,7 +22,7 @@ TASK_ROUND_TRIPS = 1
 PLACES = {"near": "near", "far": "1.5 ms away"}
 
 # Maps a unit, such as "jobs/s", to the measured value.
-Figures = dict[str, float]
+type Figures = dict[str, float]
 
 
 @dataclass(frozen=True)

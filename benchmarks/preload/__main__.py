@@ -33,7 +33,7 @@ FORMATS = {"memory": "{:,.0f}", "CPU": "{:.3f}"}
 MIB = 2**20
 
 # Maps (measure, worker) to the figure of each turn.
-Samples = dict[tuple[str, str], list[float]]
+type Samples = dict[tuple[str, str], list[float]]
 
 
 def main() -> None:
