@@ -20,7 +20,7 @@ release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["versi
 extensions = ["myst_parser"]
 source_suffix = {".md": "markdown"}
 
-myst_heading_anchors = 4  # Allow links to headings down to level 4.
+myst_heading_anchors = 5  # Allow links to headings down to level 5.
 smartquotes = False  # Help texts contain JSON and shell quotes.
 
 html_theme = "furo"
