@@ -99,7 +99,7 @@ def get_parser(command: str) -> argparse.ArgumentParser:
 
 
 def format_argument(action: argparse.Action) -> str:
-    """Return how an argument is written. argparse's own format varies between Pythons."""
+    """Return how an argument is written, in Markdown."""
     metavar = action.metavar or action.dest.upper()
     value = " ".join(metavar) if isinstance(metavar, tuple) else metavar
     if action.choices:
