@@ -9,12 +9,13 @@ from uuid import UUID
 import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
+from wcwidth import strip_sequences
 
 from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.worker.reporting.log import escape_for_terminal
 
 # Escape sequences that clear the screen, set the window title, write to the clipboard,
-# hide text and reverse its direction, followed by rich markup.
+# hide text and reverse its direction, followed by markup.
 CONTROL_SEQUENCES = (
     "\x1b[2J\x1b]0;owned\x07\x1b]52;c;cm0=\x07\x9b8m\u202eabc\u2028[red]x[/] :boom:\r"
 )
@@ -114,6 +115,63 @@ def test_table_layout():
         "1   failed   -",
         f"22  pending  {'x' * 300}",
     ]
+
+
+def test_table_without_rows_has_its_titles():
+    text = render(io.StringIO(), lambda screen: screen.write_table(["a", "b"], [], ()))
+    assert text == "a  b\n"
+
+
+@pytest.mark.parametrize("color", [True, False])
+def test_columns_are_aligned_by_display_width(color):
+    rows = [["漢字", 1], ["🎉", 2], ["e\u0301", 3], ["failed", 4]]
+    text = render(
+        Terminal(), lambda screen: screen.write_table("ab", rows, ()), color=color
+    )
+    assert strip_sequences(text).splitlines() == [
+        "a       b",
+        "漢字    1",
+        "🎉      2",
+        "e\u0301       3",
+        "failed  4",
+    ]
+
+
+def test_only_the_widest_wrapping_columns_shrink(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "40")
+    titles = ["at", "name", "result"]
+    rows = [["2026-01-02 03:04:05", "charge", "漢字" * 4 + " is web-hooks"]]
+    text = render(
+        Terminal(), lambda screen: screen.write_table(titles, rows, {"name", "result"})
+    )
+    assert strip_sequences(text).splitlines() == [
+        "at                   name    result",
+        "2026-01-02 03:04:05  charge  漢字漢字漢",
+        "                             字漢字 is",
+        "                             web-hooks",
+    ]
+
+
+def test_narrow_terminal_loses_no_column(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "10")
+    rows = [["2026-01-02", "x" * 10]]
+    text = render(Terminal(), lambda screen: screen.write_table("ab", rows, "b"))
+    assert strip_sequences(text).split() == ["a", "b", "2026-01-02", "x" * 8, "xx"]
+
+
+def test_values_keep_their_lines_and_wrap_only_on_a_terminal(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "20")
+
+    def draw(screen):
+        screen.write_name_value_pairs(
+            [("id", None), ("args", "[\n  one two three four")]
+        )
+
+    start = ["id    -", "args  ["]
+    piped = render(io.StringIO(), draw).splitlines()
+    assert piped == [*start, "        one two three four"]
+    wrapped = render(Terminal(), draw, color=False).splitlines()
+    assert wrapped == [*start, "        one two", "      three four"]
 
 
 def test_colours_are_for_terminals_only():
