@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import sys
+import textwrap
 import threading
 from collections import Counter
 from typing import Any, TextIO
@@ -18,6 +19,7 @@ from django_leasequeue.jobs.why.obstacles import (
 from django_leasequeue.limits.queue_pauses import in_paused_queues
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks.queue_selection import QueueSelection
+from django_leasequeue.utils.terminal_size import get_terminal_width
 from django_leasequeue.utils.time_formats import format_local_time
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.reporting import output
@@ -37,6 +39,8 @@ _PROGRESS_PRINT_INTERVAL_SECONDS = 5.0
 # Limit how often the bar is redrawn, so that it doesn't slow down thousands of short
 # jobs a second.
 _REDRAW_INTERVAL_SECONDS = 0.1
+# The width of the bar, including its numbers and times.
+_MAX_BAR_WIDTH, _MIN_FINAL_BAR_WIDTH = 70, 40
 
 
 class ProgressDisplay:
@@ -80,56 +84,55 @@ class ProgressBar(ProgressDisplay):
     """A progress bar for terminals. `total` is the number of jobs that are due at the start."""
 
     def __init__(self, total: int, stream: TextIO) -> None:
-        # Imported lazily because rich is slow to import and most workers draw no bar.
-        from rich import progress
-        from rich.console import Console
+        # Not a lazy import, which every worker would resolve at its start. On Windows,
+        # importing tqdm replaces sys.stdout and sys.stderr.
+        from tqdm import tqdm
 
-        self._total_jobs, self._stream, self._drawn_at = total, stream, clock.now()
-        self._progress_bar = progress.Progress(
-            progress.BarColumn(),
-            progress.MofNCompleteColumn(),
-            progress.TextColumn("runs"),
-            progress.TimeElapsedColumn(),
-            progress.TimeRemainingColumn(),
-            progress.TextColumn("{task.fields[counts]}", markup=False),
-            console=Console(file=stream, highlight=False),
-            # rich's refresh thread would keep drawing after the terminal has closed.
-            auto_refresh=False,
-            redirect_stdout=False,
-            redirect_stderr=False,
-        )
-        self._bar_task_id = self._progress_bar.add_task("", total=total, counts="")
-        self._progress_bar.start()
-        # rich hides the cursor, which would stay hidden if the process exited abruptly.
-        self._progress_bar.console.show_cursor(True)
+        # Use only tqdm's static methods. An instance would start a thread, fix the
+        # start method of multiprocessing, and displace the bars that tasks draw.
+        self._format_meter = tqdm.format_meter
+        self._replace_line = tqdm.status_printer(stream)
+        self._total_jobs, self._stream, self._started_at = total, stream, clock.now()
+        self._counts: Counter[str] = Counter()
+        self._draw()
 
     def show(self, counts: Counter[str]) -> None:
-        self._update_bar(counts)
+        self._counts = counts
         if clock.now() - self._drawn_at >= _REDRAW_INTERVAL_SECONDS:
-            self._drawn_at = clock.now()
-            self._progress_bar.refresh()
+            self._draw()
 
     def print_message(self, text: str) -> None:
-        self._progress_bar.console.print(text, markup=False)
+        self._replace_line("")
+        text = textwrap.fill(
+            text, get_terminal_width(self._stream), break_on_hyphens=False
+        )
+        print(f"\r{text}", file=self._stream)
+        self._draw()
 
     def close(self, counts: Counter[str], remaining: str) -> None:
-        self._total_jobs = counts.total()
-        self._update_bar(counts)
-        self._progress_bar.refresh()
-        self._progress_bar.stop()
-        if remaining:
-            self._stream.write(f"{remaining}\n")
+        self._total_jobs, self._counts = counts.total(), counts
+        self._draw(is_final=True)
+        print(f"\n{remaining}".rstrip(), file=self._stream, flush=True)
 
-    def _update_bar(self, counts: Counter[str]) -> None:
-        # Retries and newly dispatched jobs can raise the count above the initial total.
-        done = counts.total()
-        total = max(self._total_jobs, done)
-        self._progress_bar.update(
-            self._bar_task_id,
-            completed=done,
-            total=total,
-            counts=format_outcome_counts(counts),
+    def _draw(self, *, is_final: bool = False) -> None:
+        self._drawn_at = clock.now()
+        done, outcomes = self._counts.total(), format_outcome_counts(self._counts)
+        # Some terminals start a new line as soon as the last column is written.
+        width = get_terminal_width(self._stream) - 1
+        if is_final:
+            # This line is never replaced, so it may wrap instead of losing its counts.
+            width = max(width, _MIN_FINAL_BAR_WIDTH + len(outcomes))
+        line = self._format_meter(
+            n=done,
+            # Retries and newly dispatched jobs can raise the count above the initial total.
+            total=max(self._total_jobs, done),
+            elapsed=self._drawn_at - self._started_at,
+            ncols=min(width, _MAX_BAR_WIDTH + len(outcomes)),
+            prefix=outcomes,
+            ascii=not (self._stream.encoding or "").lower().startswith("utf"),
+            bar_format="|{bar}| {n}/{total} runs {elapsed} {remaining} {desc}",
         )
+        self._replace_line(line)
 
 
 class DrainProgress:

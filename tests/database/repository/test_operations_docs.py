@@ -120,11 +120,3 @@ def test_json_logging_example(capsys):
     assert (end["outcome"], end["exception_class"]) == ("failed", "builtins.ValueError")
     assert end["seconds"] == pytest.approx(job.run_seconds, abs=1e-5)
     assert "two\nlines" in end["exc_info"]
-
-
-@pytest.mark.django_db(transaction=True)
-def test_terminal_logging_example(capsys):
-    handler = {"class": "rich.logging.RichHandler", "show_path": False}
-    snippet = f"{JSON_LOG}LOGGING['handlers']['json'] = {handler}"
-    job, output = capture_job_logs(snippet, capsys)
-    assert f"Job {job.pk} (tests.tasks.fail) failed" in output

@@ -5,9 +5,11 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from importlib.metadata import requires
 
 import django
 import pytest
+from packaging.requirements import Requirement
 
 from tests.support.processes import ROOT
 
@@ -108,3 +110,16 @@ def test_core_needs_no_driver(metadata):
     }
     assert names == {"cronsim", "django", "prettytable", "tqdm"}
     assert {"postgres", "mysql", "dev"} <= set(metadata.get_all("Provides-Extra"))
+
+
+def test_installation_does_not_bring_rich(metadata):
+    """If rich is installed, structlog logs the local variables of every traceback."""
+    names, lines = set(), metadata.get_all("Requires-Dist")
+    while lines:
+        requirement = Requirement(lines.pop())
+        name, marker = requirement.name.lower(), requirement.marker
+        if name not in names and (marker is None or marker.evaluate()):
+            names.add(name)
+            lines += requires(name) or []
+    assert "asgiref" in names  # Only Django requires it.
+    assert "rich" not in names

@@ -55,10 +55,9 @@ def test_creating_a_missing_module_counts_as_a_change(first_change, tmp_path):
 
 
 def test_child_process_module_imports_without_django_setup():
-    """The module imports neither the models nor rich, which is slow to import."""
     code = (
         "import sys, django_leasequeue.worker.child.process\n"
-        "assert not {'rich', 'django_leasequeue.models'} & set(sys.modules)"
+        "assert 'django_leasequeue.models' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
 

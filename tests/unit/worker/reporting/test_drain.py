@@ -93,6 +93,35 @@ def test_the_bar_grows_by_jobs_that_were_not_due_at_the_start():
     assert "3 succeeded" in stream.getvalue()
 
 
+def test_the_bar_fits_the_terminal_and_its_last_line_has_all_counts(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "40")
+    monkeypatch.setattr(drain, "_REDRAW_INTERVAL_SECONDS", 0)
+    stream = Terminal()
+    progress = DrainProgress(ProgressBar(3, stream))
+    for label in log.SUCCEEDED, log.FAILED, log.RETRIED:
+        progress.add(label)
+    assert max(map(len, stream.getvalue().split("\r"))) == 39
+    progress.close()
+    assert stream.getvalue().endswith(" 1 succeeded, 1 failed, 1 to be retried\n")
+
+
+@pytest.mark.parametrize(("encoding", "block"), [("utf-8", "█"), ("latin-1", "#")])
+def test_the_bar_uses_characters_of_the_encoding(encoding, block):
+    stream = io.TextIOWrapper(io.BytesIO(), encoding)
+    ProgressBar(1, stream).close(Counter([log.SUCCEEDED]), "")
+    assert f"{block}| 1/1 runs" in stream.buffer.getvalue().decode(encoding)
+
+
+def test_a_message_is_wrapped_above_the_bar(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "30")
+    stream = Terminal()
+    ProgressBar(3, stream).print_message("The worker stops. A second Ctrl-C ends it.")
+    _, bar, blank, message, new_bar = stream.getvalue().split("\r")
+    assert blank == " " * len(bar)
+    assert message == "The worker stops. A second\nCtrl-C ends it.\n"
+    assert "0/3 runs" in new_bar
+
+
 def test_closed_terminal_does_not_stop_the_drain():
     class Gone:
         def show(self, counts, left=""):
