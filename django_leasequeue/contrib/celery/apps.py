@@ -12,11 +12,14 @@ from django_leasequeue.contrib.celery.versions import (
 
 try:
     # With lazy imports, Celery would lack its own tasks. An import in `try` is never lazy.
+    from celery import VERSION
     from celery.app import builtins  # noqa: F401
     from celery.app.backends import BACKEND_ALIASES
     from kombu.transport import TRANSPORT_ALIASES
 except ImportError as error:
     raise make_celery_error(error) from error
+if VERSION < (5, 7):
+    raise make_celery_error(ImportError("it is too old"))
 
 # Register the URL scheme on import, since another app's ready() may already use Celery.
 TRANSPORT_ALIASES["leasequeue"] = f"{__package__}.transport:Transport"

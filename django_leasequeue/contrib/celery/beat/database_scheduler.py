@@ -139,7 +139,7 @@ class RowPoller:
     def _make_entry(self, row: Any) -> Any:
         from django_celery_beat.schedulers import ModelEntry  # pyright: ignore[reportMissingImports]
 
-        # Older versions of the library count from now, so a new row would never be due.
+        # The library would take `date_changed` for UTC, but it is local without USE_TZ.
         if not row.last_run_at and not row.start_time:
             row.last_run_at = rows.to_row_time(row.date_changed)
         return ModelEntry(row, app=self.app)

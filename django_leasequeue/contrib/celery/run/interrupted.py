@@ -3,7 +3,6 @@
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery import VERSION as CELERY_VERSION
 from celery import signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
@@ -32,7 +31,7 @@ def report_failure(run: Run, request: Request, error_entry: dict[str, Any]) -> N
         except Exception:
             backend.chord_error_from_stack(task.app.signature(body), error)
     elif is_timeout:
-        _announce_hard_limit(request, get_time_limits(task, request.time_limits)[0])
+        request.on_timeout(False, get_time_limits(task, request.time_limits)[0])
     elif is_lost and not (task.acks_late and task.reject_on_worker_lost):
         request.on_failure(_get_exception_info(error))
     else:
@@ -68,13 +67,6 @@ def continue_after_stored_success(request: Request) -> bool:
     if task.chord and ending.counts_chords_with_outcome(backend):
         backend.on_chord_part_return(task, states.SUCCESS, *args)
     return True
-
-
-def _announce_hard_limit(request: Request, hard_limit: float | None) -> None:
-    request.on_timeout(False, hard_limit)
-    if CELERY_VERSION < (5, 7):
-        # Older versions do this in on_failure(), which would call the errbacks again.
-        _send_task_failure(request, TimeLimitExceeded(hard_limit))
 
 
 def _send_task_failure(request: Request, error: Exception) -> None:
