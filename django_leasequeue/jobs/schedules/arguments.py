@@ -1,7 +1,7 @@
 """Keep the meaning of a schedule's arguments when a deploy renumbers or reorders them.
 
 A schedule stores the names of its enum members and named tuples' fields, as a job does (see
-tasks/values/names.py). They are in `Schedule.former`, because processes of 0.6.0 ignore an
+tasks/values/names.py). They are in `Schedule.former`, because processes of 0.7.0 ignore an
 unknown entry there, but refuse to fire a schedule with an unknown option.
 
 If the task has `redact`, the entry also has the parameters that `args` stand for.

@@ -34,7 +34,7 @@ from django_leasequeue.worker.messages import JobKey, StallReport, WatchdogFile
 from django_leasequeue.worker.reporting.log import logger
 from django_leasequeue.worker.run.runs import HeldRuns, Run
 from django_leasequeue.worker.threads import BackgroundThread
-from django_leasequeue.worker.tracking.stacks import get_current_frames, get_module_name
+from django_leasequeue.worker.tracking.stacks import get_module_name
 
 # If the watchdog wakes up more than this many seconds late, it doesn't count that
 # interval as time without progress. Whatever delayed it (a lack of CPU time, or the
@@ -113,7 +113,7 @@ class StallDetector:
                 )
                 continue
             self._timers_by_watch[watched] = timer
-            frames = frames or get_current_frames()
+            frames = frames or sys._current_frames()
             stack = _get_stack(watched.thread, frames)
             if (call := _find_database_call(stack)) is not None:
                 if call is not timer.database_call_frame:
@@ -287,7 +287,7 @@ def describe_stall(stalled: list[ThreadWatch]) -> StallReport:
         {watched.thread for watched in stalled}, key=lambda thread: thread.name
     )
     others = [thread for thread in threading.enumerate() if thread not in threads]
-    frames = get_current_frames()
+    frames = sys._current_frames()
     # Group threads by stack, since a pool may have thousands with the same one.
     names_by_stack: defaultdict[str, list[str]] = defaultdict(list)
     for thread in (*threads, *others):

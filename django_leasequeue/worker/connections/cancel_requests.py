@@ -122,7 +122,7 @@ def _cancel_on_postgresql(connection: Any, driver: Any) -> None:
     tag = _get_tag(connection)
     try:
         # A cancel request has a secret key, and needs no free session in a pooler.
-        if hasattr(driver, "cancel_safe"):  # psycopg 3.2
+        if hasattr(driver, "cancel_safe"):  # psycopg 3
             driver.cancel_safe(timeout=_CANCEL_TIMEOUT_SECONDS)
         else:
             # psycopg2 holds the GIL until the server answers, and has no timeout for that.

@@ -6,6 +6,7 @@ wait for a semaphore, a queue, a query or a program for hours.
 """
 
 import dis
+import sys
 import traceback
 from math import inf
 from types import FrameType
@@ -15,7 +16,6 @@ from django_leasequeue.conf import conf
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.run.runs import Run
 from django_leasequeue.worker.tracking.stacks import (
-    get_current_frames,
     get_innermost_frames,
     get_module_name,
 )
@@ -58,7 +58,7 @@ def _is_module_in_use(blocked: FrameType) -> bool:
     """Return whether a thread is working in a blocked frame's module, and may hold the lock."""
     return any(
         get_module_name(frame) == get_module_name(blocked)
-        for innermost in get_current_frames().values()
+        for innermost in sys._current_frames().values()
         if not _is_acquiring_lock(innermost)
         for frame, _ in traceback.walk_stack(innermost)
     )

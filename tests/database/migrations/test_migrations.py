@@ -134,7 +134,7 @@ def test_partial_indexes(name):
     assert not get_constraint(name)["unique"]
 
 
-def test_index_conditions_have_same_sql_in_all_django_versions():
+def test_index_conditions_keep_their_sql():
     """SQLite only uses a partial index if the query spells the condition the same way."""
     if connections["default"].vendor != "sqlite":
         pytest.skip("Only SQLite compares index conditions as text")

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import sys
 import threading
 from contextlib import ExitStack, aclosing, asynccontextmanager
 from unittest.mock import Mock
@@ -100,12 +101,12 @@ def test_stack_is_discarded_if_the_run_ends_while_it_is_read(start, monkeypatch)
     job = start(block)
     wait_for_stacks(job, [MAIN, "block"])
 
-    def finish_then_read(read=stacks.get_current_frames):
+    def finish_then_read(read=sys._current_frames):
         RELEASED.set()
         eventually(lambda: job.thread_id is None)
         return read()
 
-    monkeypatch.setattr(stacks, "get_current_frames", finish_then_read)
+    monkeypatch.setattr(sys, "_current_frames", finish_then_read)
     assert stacks.format_run_stack(job) == ""
 
 

@@ -3,6 +3,7 @@
 import itertools
 import multiprocessing
 import queue
+import sys
 import threading
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -11,7 +12,6 @@ import pytest
 
 from django_leasequeue.worker.execution import deadlocks
 from django_leasequeue.worker.run.runs import Run
-from django_leasequeue.worker.tracking.stacks import get_current_frames
 from tests.support.helpers import eventually
 
 
@@ -51,7 +51,7 @@ def start():
         places = [None]
 
         def has_stopped():
-            frame = get_current_frames()[thread.ident]
+            frame = sys._current_frames()[thread.ident]
             places.append((frame, frame.f_lasti))
             return places[-1] == places[-2]
 
