@@ -108,7 +108,7 @@ def test_core_needs_no_driver(metadata):
     names = {
         requirement.partition("<")[0].partition(">")[0].lower() for requirement in core
     }
-    assert names == {"cronsim", "django", "prettytable", "tqdm"}
+    assert names == {"cronsim", "django", "prettytable", "tqdm", "wcwidth"}
     assert {"postgres", "mysql", "dev"} <= set(metadata.get_all("Provides-Extra"))
 
 
