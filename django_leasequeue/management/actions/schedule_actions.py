@@ -214,8 +214,9 @@ def _create_or_update_schedule(
     if "task" not in flags or ("cron" in flags) == ("every" in flags):
         raise ValueError("'put' needs --task, and either --cron or --every.")
     task, options = flags.pop("task"), flags.pop("options", {})
-    if not isinstance(options, dict):
+    if not isinstance(options, dict | frozendict):
         raise TypeError('--options must be a JSON object, as in {"queue": "mail"}.')
+    options = dict(options)
     for option in sorted(flags.keys() & options.keys()):
         if flags[option] != options[option]:
             raise ValueError(
@@ -227,7 +228,7 @@ def _create_or_update_schedule(
         ("concurrency", Concurrency),
         ("share", Share),
     ):
-        if isinstance(options.get(option), dict):
+        if isinstance(options.get(option), dict | frozendict):
             options[option] = option_class(**options[option])
     given = flags | options
     args, kwargs = given.get("args") or [], given.get("kwargs") or {}

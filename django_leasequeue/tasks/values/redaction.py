@@ -27,6 +27,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.tasks.values.annotations import TaskAnnotations
 from django_leasequeue.tasks.values.conversion import (
     iter_instances,
+    map_items,
     mark_without_annotations,
 )
 from django_leasequeue.tasks.values.names import NAMES_KEY, PARAMETERS_KEY
@@ -259,7 +260,7 @@ class Redaction:
 
     def hides(self, name: str, value: Any) -> bool:
         """Return whether this value of a parameter is hidden, entirely or in part."""
-        shown = self._redact_value(name, value)
+        shown = self._redact_value(name, value := _unfreeze(value))
         # A function may return a copy of the value.
         return shown is not value and str(shown) != str(value)
 
@@ -394,8 +395,8 @@ class Redaction:
         """Call a `redact` function with real records, since it can't recognize stored ones."""
         if not _has_stored_row_or_record(value):
             return function(name, value)
-        annotations = self._annotations
-        real = annotations.rebuild_value(name, value) if annotations else value
+        annotations, real = self._annotations, _unfreeze(value)
+        real = annotations.rebuild_value(name, real) if annotations else real
         # The annotation doesn't name this class, as for a step's result or after a rename,
         # so the function couldn't find a secret in it.
         if _has_stored_row_or_record(real):
@@ -500,6 +501,15 @@ def _has_stored_row_or_record(value: Any) -> bool:
     """Return whether a value holds the stored form of a record or a row."""
     stored = iter_instances(value, typed_json.AnnotatedValue)
     return any(type(each.value) is dict or read_row(each) for each in stored)
+
+
+def _unfreeze(value: Any) -> Any:
+    """Return a copy with dicts in place of frozendicts, which a `redact` function could miss."""
+    if type(value) is frozendict:
+        value = dict(value)
+    elif type(value) is typed_json.AnnotatedValue and value.type_name == "frozendict":
+        value = value.value
+    return map_items(value, lambda _, item: _unfreeze(item))
 
 
 def _iter_string_forms(value: Any, with_keys: bool = True) -> Iterator[str]:

@@ -191,6 +191,37 @@ def test_errors_hide_the_keys_and_values_of_a_redacted_argument(annotation):
     assert job.errors[0]["message"] == "[hidden] [hidden]"
 
 
+@pytest.mark.parametrize("annotation", [dict, frozendict])
+def test_redact_function_gets_a_dict(annotation):
+    secret = "hunter" + "2" * 8
+
+    def hide_password(name, value):
+        return value | {"password": "***"} if isinstance(value, dict) else value
+
+    def sign_in(login=frozendict(password=secret)):
+        raise ValueError(login["password"])
+
+    sign_in.__annotations__ = {"login": annotation}
+    with temporary_task(sign_in, redact=hide_password) as task:
+        job = task.dispatch(frozendict(user="ann@example.com", password=secret)).job
+        run_jobs(raises=False)
+        call_command("jobs", "show", job.pk, stdout=(output := StringIO()))
+        assert task.options.redaction.hides("login", sign_in.__defaults__[0])
+    assert "ann@example.com" in output.getvalue()
+    assert secret not in output.getvalue()
+
+
+def test_options_of_the_schedules_command():
+    options = frozendict(queue="mail", dedup=frozendict(id="nightly"))
+    with temporary_task(make_function(None, [])) as task:
+        arguments = ["put", "nightly", "--task", task.name, "--every=60", "--args=[1]"]
+        call_command(
+            "jobs", "schedules", *arguments, options=options, stdout=StringIO()
+        )
+        [(job, _)] = Schedule.objects.all().run_now()
+    assert (job.queue, job.dedup_id) == ("mail", "nightly")
+
+
 def test_settings(settings):
     settings.LEASEQUEUE = frozendict(
         THREADS=3, QUEUES=frozendict(mail=frozendict(LEASE=600))
