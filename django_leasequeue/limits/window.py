@@ -5,11 +5,13 @@ rounding errors can't cause a limit to be exceeded.
 """
 
 from bisect import bisect_left, bisect_right
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from operator import itemgetter
 
+from django_leasequeue.clock import UNIX_EPOCH
+
 MICROS_PER_SECOND = 1_000_000
-_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_MICROSECOND = timedelta(microseconds=1)
 # A rate limit stores the exact times of up to this many starts, and then merges nearby ones.
 # Each job start rewrites the whole list, so the list has to stay short.
 MAX_EXACT_START_TIMES = 250
@@ -17,12 +19,12 @@ MAX_EXACT_START_TIMES = 250
 
 def datetime_to_micros(timestamp: datetime) -> int:
     """Convert an aware datetime to microseconds since the Unix epoch."""
-    return (timestamp - _EPOCH) // _MICROSECOND
+    return (timestamp - UNIX_EPOCH) // _MICROSECOND
 
 
 def micros_to_datetime(micros: int) -> datetime:
     """Convert microseconds since the Unix epoch to an aware datetime."""
-    return _EPOCH + micros * _MICROSECOND
+    return UNIX_EPOCH + micros * _MICROSECOND
 
 
 class RateWindow:

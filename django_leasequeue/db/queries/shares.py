@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BigIntegerField, QuerySet
 from django.db.models.expressions import RawSQL
 
+from django_leasequeue.clock import UNIX_EPOCH
 from django_leasequeue.db.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.timestamps import adapt_datetime
 from django_leasequeue.db.vendors.base import DUE_AT_SQL, LIMIT_KEY_TABLE
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 _RANGE_SQL = "share, blocked, queue, priority"
 # Jobs that were due before this time get no turn, since no earlier time may be storable.
-EARLIEST_DUE_TIME = datetime(1971, 1, 1, tzinfo=UTC)
+EARLIEST_DUE_TIME = UNIX_EPOCH.replace(year=1971)
 _MICROS_SQL = {
     "postgresql": "(DATE_PART('epoch', {0}) * 1000000)::int8",
     "mysql": "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {0})",
