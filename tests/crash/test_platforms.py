@@ -180,7 +180,6 @@ def test_windows_reload_waits_for_broken_code_to_change(reloading_worker, save):
 
 
 def test_windows_has_no_program_marks():
-    """Wine shows /proc, so the worker finds processes there and reads their marks."""
     script = (
         f"import {WINDOWS['DJANGO_SETTINGS_MODULE']}\n"
         "from django_leasequeue.worker.patches import program_marks as marks\n"

@@ -60,7 +60,6 @@ MAX_INDEX_ENTRIES_READ = 20_000
 # Finding jobs by index takes one lookup per queue, or for finished jobs one per
 # combination of queue and task. These constants limit the number of such lookups.
 MAX_QUEUE_TASK_PAIRS, MAX_QUEUES = 200, 200
-# The row type of a queryset: a model instance, or a value from values_list().
 
 
 class IndexableJobFilters(NamedTuple):
