@@ -24,8 +24,8 @@ LEFT_EARLY = (
 NOT_REACHED = r"StepRefused: .* has begun the loop '\w+', .* Call context.each\(\) with"
 OLD_SPELLING = "a loop takes a function"
 
-# The cases by the first release that they apply to. A later entry replaces an earlier one. A
-# job that doesn't succeed also has a pattern for its error.
+# The cases by the first release that they apply to. A later entry replaces an earlier one, and
+# None removes it. A job that doesn't succeed also has a pattern for its error.
 CASES = {
     "0.1.0": {
         "kill_in_step": "a | b c",
@@ -75,6 +75,18 @@ CASES = {
         "skip_failed_items": "a! b | c",
         'retry_failed_items {"retry_failed": true}': ("a! b c", LEFT_EARLY),
     },
+    # A loop is a function now, and a signal between two waits is refused.
+    "0.7.0": dict.fromkeys(
+        [
+            "leave_by_break",
+            "retry_failed_items {}",
+            'retry_failed_items {"retry_failed": true}',
+            'rewrite_loop "plain for"',
+            'rewrite_loop "renamed"',
+            'rewrite_loop "none"',
+            "wait_again, then answered",
+        ]
+    ),
 }
 
 
@@ -86,6 +98,7 @@ def get_cases(release):
     return {
         case: (value, "succeeded") if isinstance(value, str) else value
         for case, value in cases.items()
+        if value is not None
     }
 
 
@@ -125,33 +138,7 @@ def test_half_done_jobs_continue_or_are_refused(leave, finish, request):
 
 
 @pytest.mark.parametrize("unpacked", [LATEST], indirect=True)
-class TestRollingDeploy:
-    def test_latest_release_continues_new_jobs(self, leave, finish):
-        """The release can't continue a cancelled job, and today no signal is left between waits."""
-        cases = {
-            case: (calls, ending)
-            for case, (calls, ending) in get_cases(LATEST).items()
-            if ending == "succeeded" and not re.search("cancelled|wait_again", case)
-        }
-        # The release calls these failed steps again: by a guess, and because it doesn't read
-        # the error of a loop.
-        cases["fall_back_to_loop"] = "charge! a b c ship! | charge ship", "succeeded"
-        cases["leave_by_error"] = "a b! refund | b c end", "succeeded"
-        leave("new", cases)
-        finish("old", cases)
-
-    @pytest.mark.slow
-    def test_latest_release_finishes_refused_jobs(self, leave, finish):
-        """This is what the refusals advise."""
-        finished = {
-            "kill_in_step": "a | b c",
-            'retry_failed_items {"retry_failed": true}': "a! b c a",
-            "leave_by_break": "a b end",
-            'rewrite_loop "plain for"': "a b c",
-            'rewrite_loop "renamed"': "a b c",
-            'rewrite_loop "none"': "a b c",
-        }
-        cases = get_cases(LATEST)
-        leave("old", finished)
-        finish("new", {case: cases[case] for case in finished})
-        finish("old", {case: (calls, "succeeded") for case, calls in finished.items()})
+def test_latest_release_continues_new_jobs(leave, finish):
+    cases = get_cases(LATEST)
+    leave("new", cases)
+    finish("old", cases)

@@ -10,6 +10,7 @@ import threading
 from contextlib import suppress
 from datetime import date
 from functools import partial
+from importlib.util import find_spec
 from io import StringIO
 from uuid import UUID
 
@@ -21,7 +22,8 @@ from django_leasequeue.backoff import Fixed
 from django_leasequeue.models import Job
 
 VERSION = os.environ["LEASEQUEUE_TEST_VERSION"]
-IS_OLD = VERSION == "old"
+# Up to 0.6.0, which lacks this migration, a loop was a `for` statement.
+HAS_OLD_LOOPS = not find_spec("django_leasequeue.migrations.0046_repair_old_rows")
 HOUR = 3600
 WORDS = ["a", "b", "c"]
 long_task = partial(task, takes_context=True, max_attempts=3, backoff=Fixed(HOUR))
@@ -98,7 +100,7 @@ def die_or_call(context, word, at):
 
 def each(context, name, items, function, **options):
     """Loop in the spelling of this version."""
-    if IS_OLD:
+    if HAS_OLD_LOOPS:
         for item in context.each(name, items, **options):
             function(item)
     else:
@@ -263,7 +265,7 @@ async def sleep_in_async_loop(context):
             await context.asleep("pause", HOUR)
         await context.astep(word, call, context, word)
 
-    if IS_OLD:
+    if HAS_OLD_LOOPS:
         async for word in context.aeach("words", WORDS):
             await handle(word)
     else:
@@ -305,13 +307,19 @@ def skip_failed_items(context):
     def handle(word):
         if word == "c":
             context.sleep("pause", HOUR)
-        if IS_OLD:
+        if HAS_OLD_LOOPS:
             with suppress(Declined):
                 step(context, word, failing="a")
         else:
             context.step(word, call_or_skip, word)
 
-    each(context, "words", WORDS, handle, **{"retry_failed": False} if IS_OLD else {})
+    each(
+        context,
+        "words",
+        WORDS,
+        handle,
+        **{"retry_failed": False} if HAS_OLD_LOOPS else {},
+    )
 
 
 # Loops that today's package can't continue
@@ -319,7 +327,7 @@ def skip_failed_items(context):
 
 @long_task()
 def retry_failed_items(context, options):
-    if not IS_OLD:
+    if not HAS_OLD_LOOPS:
         return context.each("words", WORDS, partial(step, context))
     failed = []
     # Without `retry_failed`, a release guesses from this source that the items have failed.
@@ -334,7 +342,7 @@ def retry_failed_items(context, options):
 
 @long_task()
 def leave_by_break(context):
-    if not IS_OLD:
+    if not HAS_OLD_LOOPS:
         return context.each("words", WORDS, partial(step, context))
     for word in context.each("words", WORDS):
         if step(context, word) == "b":
@@ -345,7 +353,7 @@ def leave_by_break(context):
 
 @long_task()
 def rewrite_loop(context, rewrite):
-    if IS_OLD or rewrite == "none":
+    if HAS_OLD_LOOPS or rewrite == "none":
         for word in context.each("words", WORDS):
             sleep_and_call(context, word)
     elif rewrite == "renamed":
@@ -424,10 +432,7 @@ def finish_jobs(path):
 
 def _retry_and_run(statuses):
     for job in Job.objects.filter(status__in=statuses):
-        if IS_OLD:
-            job.resume(keep_steps=True)
-        else:
-            job.retry()
+        job.retry()
     testing.run_jobs(exclude="idle", through=12 * HOUR, raises=False)
 
 

@@ -4,8 +4,8 @@ import runpy
 from dataclasses import dataclass, field
 
 import pytest
+from django.tasks import TaskResult
 
-from django_leasequeue.backend import framework
 from django_leasequeue.models import Job
 from tests.support.job_rows import claim
 from tests.support.processes import ROOT
@@ -16,12 +16,12 @@ pytestmark = pytest.mark.core
 
 def test_result_has_the_defaults_of_fields_that_django_adds(monkeypatch, settings):
     @dataclass(frozen=True, slots=True, kw_only=True)
-    class LaterTaskResult(framework.TaskResult):
+    class LaterTaskResult(TaskResult):
         progress: int = 0
         metadata: dict = field(default_factory=dict)
 
     settings.LEASEQUEUE = tasks.SETTINGS
-    monkeypatch.setattr(framework, "TaskResult", LaterTaskResult)
+    monkeypatch.setattr("django.tasks.TaskResult", LaterTaskResult)
     # Run a copy of the module, since its class inherits from TaskResult.
     results = runpy.run_path(str(ROOT / "django_leasequeue/backend/results.py"))
     job = Job.objects.get(pk=tasks.answer.enqueue().id)

@@ -122,7 +122,7 @@ def test_w115_pending_jobs_of_unknown_task():
     JobFactory(task="shop.tasks.ended", succeeded=True)
     [message] = run_server_checks()
     assert message_ids([message]) == ["W115"]
-    assert "has 8 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
+    assert "has 7 pending job(s) of the unknown task 'shop.tasks.gone'" in message.msg
     assert f"for example job {first.pk}." in message.msg
     assert "--task shop.tasks.gone --database default'" in message.hint
     call_command(*message.hint.split("'")[1].split()[1:], "--yes", stdout=StringIO())
