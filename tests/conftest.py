@@ -13,6 +13,7 @@ from django.conf import settings
 
 from django_leasequeue import db
 from django_leasequeue.jobs.actions import selection
+from django_leasequeue.utils.lazy_imports import resolve_lazy_imports
 from django_leasequeue.worker import leftover_state
 from django_leasequeue.worker.connections import statement_timeout
 from tests.support import field_counters, spread, token_guard
@@ -107,7 +108,10 @@ def pytest_collection():
     """Exclude the collected modules and tests from garbage collection, as they live until exit."""
     gc.disable()
     try:
-        return (yield)
+        result = yield
+        # A name that is resolved while a test patches it would keep the mock.
+        resolve_lazy_imports()
+        return result
     finally:
         gc.freeze()
         # Collect less often than by default, which saves time in every test.

@@ -13,7 +13,7 @@ def test_process_that_exits_during_the_scan_is_skipped(monkeypatch):
     own_task_dir, real = f"/proc/{os.getpid()}/task", os.scandir
 
     def scandir(path):
-        if os.fspath(path) == own_task_dir:
+        if os.path.normpath(path) == own_task_dir:
             raise FileNotFoundError(path)
         return real(path)
 

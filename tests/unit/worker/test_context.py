@@ -9,7 +9,6 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
-from django_leasequeue.worker.connections import transaction_renewal
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run.runs import HeldRuns, Run
 from tests.support.task_runs import make_claimed_job, make_context
@@ -157,5 +156,7 @@ def test_lease_that_is_renewed_while_its_row_is_read_is_not_lost(
             job.renewed_at = clock.now()
         return False
 
-    monkeypatch.setattr(transaction_renewal, "may_still_own_job", find_job_finished)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.context.may_still_own_job", find_job_finished
+    )
     assert make_context(job).lease_lost is not is_renewed
