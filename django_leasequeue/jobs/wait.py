@@ -161,7 +161,7 @@ def get_result_or_raise(job: Job) -> Any:
     if job.status == Status.CANCELLED:
         raise JobWasCancelled(job.pk, events.get_cancel_reason(job.events) or "")
     if job.status == Status.FAILED:
-        raise _build_job_failed_error(job)
+        raise build_job_failed_error(job.pk, get_last_entry(job.errors))
     if job.result is None:
         return None
     return rebuild_result(registry.find(job.task), job.result)
@@ -203,11 +203,11 @@ def _poll_once(check: Callable[[], bool], rows: QuerySet[Job]) -> bool:
     return is_done
 
 
-def _build_job_failed_error(job: Job) -> JobFailed:
-    last = get_last_entry(job.errors)
+def build_job_failed_error(pk: int, entry: dict[str, Any]) -> JobFailed:
+    """Return the exception for an entry of a job's `errors`."""
     return JobFailed(
-        job.pk,
-        last.get("exception_class", ""),
-        last.get("message", "no error was recorded"),
-        last.get("traceback", ""),
+        pk,
+        entry.get("exception_class", ""),
+        entry.get("message", "no error was recorded"),
+        entry.get("traceback", ""),
     )

@@ -20,6 +20,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.queue_selection import QueueSelection
 from django_leasequeue.tasks.values.arguments import rebuild_arguments
 from django_leasequeue.tasks.values.conversion import mark_without_annotations
+from django_leasequeue.tasks.values.rows import RowReference
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker, postpone_eager_jobs
 from django_leasequeue.utils.validation import (
@@ -70,7 +71,7 @@ def assert_dispatched(
 
     - `task`: the task or one of its names.
     - `args`, `kwargs`: the expected arguments, compared by name with defaults filled in. If
-      omitted, any arguments match.
+      omitted, any arguments match. A row matches its primary key.
     - `times`: the expected number of jobs, by default at least one.
     - `jobs`: the jobs to search, such as the list from capture_jobs(). By default, all jobs.
     - `columns`: expected column values, such as `queue="mail"` or `dedup_id="order:7"`. An
@@ -101,7 +102,7 @@ def assert_dispatched(
         matches = [
             job
             for job in matches
-            if _bind_arguments(options, job.args, job.kwargs) == expected
+            if _is_match(expected, _bind_arguments(options, job.args, job.kwargs))
         ]
     if len(matches) != times if times is not None else not matches:
         count_text = "" if times is None else f" {times} times but {len(matches)}"
@@ -140,6 +141,29 @@ def _bind_arguments(
         name: list(value) if isinstance(value, tuple) else value
         for name, value in bound.arguments.items()
     }
+
+
+def _is_match(expected: Any, actual: Any) -> bool:
+    """Compare two values. A row matches its primary key, or `times=0` could never fail."""
+    if expected == actual:
+        return True
+    if isinstance(expected, Mapping) and isinstance(actual, Mapping):
+        return expected.keys() == actual.keys() and all(
+            _is_match(expected[key], actual[key]) for key in expected
+        )
+    if isinstance(expected, list | tuple) and isinstance(actual, list | tuple):
+        return len(expected) == len(actual) and all(
+            map(_is_match, expected, actual, strict=True)
+        )
+    row_types = (models.Model, RowReference)
+    row, key = (
+        (expected, actual) if isinstance(expected, row_types) else (actual, expected)
+    )
+    return (
+        isinstance(row, row_types)
+        and not isinstance(key, row_types)
+        and key in (row.pk, str(row.pk))
+    )
 
 
 def _describe_expected_job(args: Any, kwargs: Any, columns: Mapping[str, Any]) -> str:

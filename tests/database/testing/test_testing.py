@@ -3,6 +3,7 @@
 import contextlib
 from datetime import timedelta
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 from django.core import mail
@@ -258,6 +259,24 @@ def test_failures_are_raised_with_their_traceback():
     assert outcome_labels(run_jobs(raises=False)) == ["failed"]
 
 
+@pytest.mark.parametrize("options", [{"max_attempts": 3}, {"retention": 0}], ids=str)
+def test_error_is_raised_although_the_job_is_retried_or_deleted(options):
+    with temporary_task(lambda: {}["name"], name="broken", **options) as broken:
+        broken.dispatch()
+        with pytest.raises(JobFailed, match="KeyError: 'name'") as caught:
+            run_jobs()
+        assert "in <lambda>" in caught.value.__notes__[0]
+        broken.dispatch()
+        assert run_jobs(raises=False)
+
+
+def test_error_is_not_raised_if_a_retry_succeeds():
+    flaky = mock.Mock(side_effect=[ConnectionError, None])
+    with temporary_task(lambda: flaky(), name="flaky", max_attempts=2) as task:
+        task.dispatch()
+        assert outcome_labels(run_jobs(through=60)) == ["to be retried", "succeeded"]
+
+
 def test_queues():
     tasks.note.using(queue="mail").dispatch("mail")
     tasks.note.using(queue="other").dispatch("other")
@@ -319,7 +338,7 @@ def test_through_runs_retries_and_delayed_jobs_in_order():
     tasks.succeed_on_third_attempt.dispatch("again")
     tasks.note.using(delay=900).dispatch("between")
     tasks.note.using(delay=timedelta(days=1)).dispatch("never")
-    assert outcome_labels(run_jobs()) == ["to be retried"]
+    assert outcome_labels(run_jobs(raises=False)) == ["to be retried"]
     ran = run_jobs(through=timedelta(hours=1))
     assert tasks.CALLS == ["again", "again", "between", "again"]
     assert outcome_labels(ran) == ["to be retried", "succeeded", "succeeded"]
@@ -410,6 +429,26 @@ def test_assert_dispatched():
     assert_dispatched(tasks.note, queue="mail", dedup_id="n:1")
     assert assert_dispatched(tasks.note, ["c"], times=0) is None
     assert_dispatched(tasks.fail, times=0)
+
+
+def test_row_matches_its_primary_key():
+    def by_row(one: Effect, many: list[Effect]): ...
+
+    def by_id(one, many): ...
+
+    first, second = Effect.objects.create(), Effect.objects.create()
+    with (
+        temporary_task(by_row, name="by_row") as by_row,
+        temporary_task(by_id, name="by_id") as by_id,
+    ):
+        by_row.dispatch(first, [first, second])
+        by_id.dispatch(str(first.pk), [first.pk, second.pk])
+        assert_dispatched(by_row, [first.pk, [first, second.pk]], times=1)
+        assert_dispatched(by_row, [mock.ANY, [first.pk, mock.ANY]], times=1)
+        assert_dispatched(by_id, [first, [first, second]], times=1)
+        for each in by_row, by_id:
+            assert_dispatched(each, [second, mock.ANY], times=0)
+            assert_dispatched(each, [mock.ANY, [second.pk, first.pk]], times=0)
 
 
 @pytest.mark.parametrize(

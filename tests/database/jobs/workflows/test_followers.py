@@ -127,7 +127,7 @@ def test_even_if_failed_waits_for_all_and_runs(two_predecessors):
 
 def test_failed_attempt_does_not_cancel_follower():
     job = dispatch_follower(fail.using(max_attempts=2).dispatch())
-    run_jobs()
+    run_jobs(raises=False)
     assert state(job) == "blocked"
     run_jobs(through=600, raises=False)
     assert state(job) == "cancelled"
