@@ -34,11 +34,15 @@ def check_duplicate(
 
     `is_awaited` returns whether a job waits for a group.
     """
-    lacks_group = "group" not in action.columns and _lacks_group(prepared, holder)
-    if lacks_group and is_awaited(prepared.values["group"]):
+    if (
+        holder.blocked in (Blocked.AWAITS_JOBS, Blocked.AWAITS_GROUP)
+        and "group" not in action.columns
+        and lacks_group(prepared, holder)
+        and is_awaited(prepared.values["group"])
+    ):
         advice = (
-            f"That job isn't in group {prepared.values['group']!r}, so the group's "
-            "follower would miss it. Make the group part of the dedup id."
+            f"That job isn't in group {prepared.values['group']!r}, and may itself be "
+            "waiting for the group's follower. Make the group part of the dedup id."
         )
     elif "next_args" in action.columns and _has_new_limit_keys(prepared, holder):
         # A run must free the same slots that it has taken, so its keys can't change.
@@ -112,11 +116,12 @@ def _runs_after(
             return False
         is_waiting = holder.blocked == Blocked.AWAITS_JOBS
     # A group may have gained members since the holder stopped waiting for it.
-    members = rows.filter(
-        group__in=[item for item in predecessors if isinstance(item, str)],
-        status__in=dependencies.UNFINISHED_STATUSES,
+    groups = [item for item in predecessors if isinstance(item, str)]
+    members = rows.filter(group__in=groups, status__in=dependencies.UNFINISHED_STATUSES)
+    return is_waiting or not (
+        members.exists()
+        or dependencies.get_unfinished_holder_ids(rows, groups) - {holder.pk}
     )
-    return is_waiting or not members.exists()
 
 
 def _get_predecessors(prepared: PreparedJob) -> list[int | str | JobPositionInBatch]:
@@ -125,12 +130,11 @@ def _get_predecessors(prepared: PreparedJob) -> list[int | str | JobPositionInBa
     return prepared.dependencies.predecessors if prepared.dependencies else []
 
 
-def _lacks_group(prepared: PreparedJob, holder: Job) -> bool:
-    return (
-        prepared.values.get("group", holder.group) != holder.group
-        and holder.status not in FINAL
-        and not duplicates.is_sent_by_celery(prepared, holder)
-    )
+def lacks_group(prepared: PreparedJob, holder: Job) -> bool:
+    """Return whether the duplicate names a group that the holder isn't in."""
+    return prepared.values.get(
+        "group", holder.group
+    ) != holder.group and not duplicates.is_sent_by_celery(prepared, holder)
 
 
 def _has_new_limit_keys(prepared: PreparedJob, holder: Job) -> bool:

@@ -32,7 +32,11 @@ from django_leasequeue.jobs.actions import action_log
 from django_leasequeue.jobs.rows import events, row_updates
 from django_leasequeue.jobs.rows.batching import filter_in_batches, sorted_id_batches
 from django_leasequeue.jobs.rows.columns import JobColumns
-from django_leasequeue.jobs.workflows import dependencies, removed_members
+from django_leasequeue.jobs.workflows import (
+    dependencies,
+    removed_members,
+    skipped_members,
+)
 from django_leasequeue.jobs.workflows.dependencies import (
     PLACEHOLDER_GROUP_LABEL,
     REMOVED_STATUS,
@@ -432,6 +436,13 @@ def _start_or_cancel_jobs(
         for pk, blocked, claims, _ in locked
         if blocked == Blocked.AWAITS_JOBS
     }
+    # A follower lacks the holders that were recorded during its dispatch, or while it
+    # was cancelled.
+    to_groups = dependencies.get_dependency_queryset(rows).filter(
+        db.prevent_index_use(Q(group__isnull=False), using=rows.db), job_id__in=waiting
+    )
+    holders = skipped_members.get_holder_ids(rows, {x.group or "" for x in to_groups})
+    dependencies.follow_holders(rows, to_groups, holders)
     progress = get_awaited_job_states(rows, waiting)
     ready = {
         pk

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django.db.models import Expression, ExpressionWrapper, F, Q, QuerySet, TextField
@@ -19,6 +20,7 @@ from django_leasequeue.jobs.workflows.dependencies import (
     get_dependency_queryset,
 )
 from django_leasequeue.jobs.workflows.removed_members import count_deleted_group_members
+from django_leasequeue.jobs.workflows.skipped_members import get_holder_ids
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.values.arguments import rebuild_result
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
 
 # How long to postpone a job if a job that it depends on was retried and hasn't finished again.
 _RETRIED_DEPENDENCY_WAIT_SECONDS = 5
+
+# A job's id, status, task and stored result.
+type _JobRow = tuple[int, str, str, str | None]
 
 
 class Predecessor(NamedTuple):
@@ -83,15 +88,15 @@ def get_predecessor_results(
     seen = set()
     # Looking up an unknown task is slow, and a group may have thousands of its jobs.
     find_task = cache(registry.find)
-    for (
-        group,
-        even_if_failed,
-        count,
-        last_id,
-        *direct_predecessor,
-    ) in dependencies.values_list("group", "even_if_failed", *count_columns, *columns):
+    links = list(
+        dependencies.values_list("group", "even_if_failed", *count_columns, *columns)
+    )
+    direct = {link[4]: link[4:] for link in links if link[0] is None}
+    for group, even_if_failed, count, last_id, predecessor_id, *_ in links:
         for job, status, task, text in (
-            [direct_predecessor] if group is None else _get_group_members(rows, group)
+            [direct[predecessor_id]]
+            if group is None
+            else _get_group_members(rows, group, direct)
         ):
             if status in UNFINISHED_STATUSES:
                 raise Snooze(_RETRIED_DEPENDENCY_WAIT_SECONDS) from None
@@ -132,17 +137,24 @@ def _select_as_text(column: str) -> Expression:
 
 
 def _get_group_members(
-    rows: QuerySet[Job], group: str
-) -> QuerySet[Job, tuple[int, str, str, str | None]]:
+    rows: QuerySet[Job], group: str, direct: dict[int, _JobRow]
+) -> list[_JobRow]:
+    """Return a group's jobs by id, with the holders of its skipped members among `direct`."""
     # The waiting job started only when the whole group had finished, so leave out
     # unfinished jobs: they must have joined later. The exception is a job that was
     # restarted, for example by a manual retry, which raises its `round` above 1, or
     # that continues in its first round.
     is_new = Q(round=1) & ~Q(events__contains='"kept_steps":true')
     members = rows.filter(group=group).exclude(is_new, status__in=UNFINISHED_STATUSES)
-    return members.order_by("pk").values_list(
-        "pk", "status", "task", _select_as_text("result")
+    jobs: list[_JobRow] = list(
+        members.order_by().values_list(
+            "pk", "status", "task", _select_as_text("result")
+        )
     )
+    if direct:
+        holders = get_holder_ids(rows, [group]).get(group, ())
+        jobs += (direct[pk] for pk in holders if pk in direct)
+    return sorted(jobs, key=itemgetter(0))
 
 
 def _load_result(rows: QuerySet[Job], pk: int, text: str | None) -> Any:

@@ -19,6 +19,7 @@ from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.actions import remove
 from django_leasequeue.jobs.actions.stored_retention import store_retention
+from django_leasequeue.jobs.workflows import skipped_members
 from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import stack_requests, trends
 from django_leasequeue.monitoring.errors import known_errors
@@ -101,6 +102,7 @@ _RECORD_INTERVAL_SECONDS = 600.0
 def delete_unused_rows(database: str) -> None:
     """Delete everything besides jobs that workers and `prunejobs` prune."""
     Job.objects.using(database).prune_slots()
+    skipped_members.prune(Job._base_manager.using(database))
     stack_requests.delete_expired_requests(database)
 
 

@@ -102,7 +102,8 @@ def busy_queue(refund):
     limited = tasks.add.using(rate=Rate("rate", 1, per=3600), concurrency="key")
     limited.dispatch(1, 2)
     waiting = limited.dispatch(1, 2).job
-    tasks.add.using(concurrency="other key").dispatch(1, 2)
+    tasks.add.using(concurrency="other key", dedup="id").dispatch(1, 2)
+    tasks.add.using(group="group", dedup="id").dispatch(1, 2)
     tasks.add.using(after=[waiting], expires=3600, group="group").dispatch(1, 2)
     tasks.add.using(after_group="group").dispatch(1, 2)
     run_jobs()

@@ -20,6 +20,7 @@ from django_leasequeue.models import (
     LimitKey,
     Queue,
     Schedule,
+    SkippedMember,
     Slots,
     StackRequest,
     Step,
@@ -55,6 +56,7 @@ def create_rows():
     step = {"round": 1, "seconds": 0.5, "attempt": 1, "recorded_at": now}
     Step.objects.create(job=job, name="s", result=[1], **step)
     GroupWait.objects.create(job=job, group="g")
+    SkippedMember.objects.create(group="g", job_id=job.pk)
     job.dependencies.create(predecessor=JobFactory())
     Slots.objects.create(key="k", holders=[job.pk], used_at=now)
     Expiry.objects.create(job_id=job.pk, check_at=now)

@@ -78,18 +78,20 @@ class TestPredecessors:
 
 
 class TestGroups:
+    """A holder that waits for other jobs might wait for the follower of the group."""
+
     @each_way_to_follow
     def test_follower_in_the_same_call(self, refused, follow):
-        once.dispatch(1, 1)
+        once.using(after=add.dispatch(0, 0)).dispatch(1, 1)
         member = once.using(group="g").spec(1, 1)
         with refused("isn't in group 'g'"):
             Job.objects.dispatch_many([member, add.using(**follow).spec(0, 0)])
 
     @each_way_to_follow
     def test_stored_follower_counts_while_it_waits(self, refused, follow):
-        once.dispatch(1, 1)
         add.using(group="g").dispatch(0, 0)
         follower, _ = add.using(**follow).dispatch(0, 0)
+        once.using(after=follower, even_if_failed=True).dispatch(1, 1)
         with refused("isn't in group 'g'"):
             once.using(group="g").dispatch(1, 1)
         follower.cancel()
@@ -107,7 +109,7 @@ class TestGroups:
         assert {(job.group, outcome) for job, outcome in results} == {
             ("old", "skipped")
         }
-        assert statements == usual + 2
+        assert statements == usual + 4
 
     def test_finished_holder_in_its_window_skips(self):
         throttled = add.using(dedup=Dedup("id", ttl=60))
