@@ -90,10 +90,11 @@ class ManualTask:
             return [Choice(Mapping, (str, annotation), namespace)]
         return self.annotations.get_parameter_choices(parameter.name)
 
-    def takes_row_or_record(self, name: str) -> bool:
-        """Return whether the argument of a parameter may hold a row or a record."""
-        return self.options.sender is None and self.annotations.allows_row_or_record(
-            name
+    def takes_objects(self, name: str) -> bool:
+        """Return whether an argument may hold a row, a record, or keys that aren't strings."""
+        return self.options.sender is None and (
+            self.annotations.allows_row_or_record(name)
+            or self.annotations.allows_other_keys(name)
         )
 
     def to_argument(self, value: Any) -> Any:

@@ -274,16 +274,28 @@ def reject_ambiguous_local_time(value: datetime) -> None:
 # --- JSON
 
 
-def parse_json(text: str) -> Any:
+def parse_json(text: str, *, may_quote: bool = False) -> Any:
     """Parse plain or typed JSON. Raise AmbiguousInput for a duplicate key or an unclear time."""
     try:
         return typed_json.loads(text, _reject_duplicate_keys, _clean_typed_time)
     except AmbiguousInput:
         raise
     except (ValueError, RecursionError) as error:
-        raise ValueError(
-            f"{text!r} is not valid JSON: {str(error).rstrip('.')}."
-        ) from None
+        # The text may hold an argument that its task redacts.
+        subject = repr(text) if may_quote else "The text"
+        prefix = f"{subject} is not valid JSON"
+        if isinstance(error, json.JSONDecodeError):
+            raise json.JSONDecodeError(
+                f"{prefix}: {error.msg}", text, error.pos
+            ) from None
+        raise ValueError(f"{prefix}: {str(error).rstrip('.')}.") from None
+
+
+def format_position(error: ValueError) -> str:
+    """Return " at line 1, column 9" for an error of parse_json(), or "" if it has no position."""
+    if isinstance(error, json.JSONDecodeError):
+        return f" at line {error.lineno}, column {error.colno}"
+    return ""
 
 
 # The unambiguous ones among Django's formats: ISO 8601, "1 02:30:00", "2 days" and seconds.

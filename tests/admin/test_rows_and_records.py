@@ -103,6 +103,8 @@ def test_task_gets_the_entered_values(client, user, task, group):
         ("group", "7.5", "must be an integer"),
         ("page", '{"number": 2}', 'must be written like Page({"number": …'),
         ("page", 'Page({"size": 2})', "missing a required argument: 'number'"),
+        ("page", 'Page({"number": "2"})', "The field 'number' of argument 'page'"),
+        ("page", 'Page({"number": 2,})', "a mistake at line 1, column 18. Enter JSON"),
         ("copy_to", "[7]", "must be written like auth.Group(42)."),
         ("copy_to", "[auth.Group(7), auth.Group(8)]", "auth.Group(8), which can't"),
     ],
@@ -123,6 +125,19 @@ def test_key_that_the_database_rejects_is_a_field_error(admin_client):
         args = '[sessions.Session("a\\u0000")]'
         html = add_schedule(admin_client, task=task.name, args=args)
         assert "be found" in form_errors(html)
+
+
+def test_dict_with_numbers_as_keys(admin_client):
+    def book(counts: dict[int, int]):
+        return repr(counts)
+
+    with temporary_task(book, name="tests.book") as task:
+        found = errors(submit(admin_client, task, {"counts": '{"7": 2}'}))
+        assert "written like dict([[key, value], …])" in found["arg-counts"]
+        submit(admin_client, task, {"counts": "dict([[7, 2]])"})
+        add_schedule(admin_client, task=task.name, args="[dict([[8, 3]])]")
+        Schedule.objects.filter(task=task.name).run_now()
+        assert [run.job.result for run in run_jobs()] == ["{7: 2}", "{8: 3}"]
 
 
 def test_optional_polymorphic_and_variable_parameters(admin_client, group):

@@ -86,7 +86,7 @@ def test_change_form_keeps_types(admin_client, paint):
     expected = repr([ID]), "{'color': Color('blue')}"
     assert (repr(row(job)["args"]), repr(row(job)["kwargs"])) == expected
     for changed, message in (
-        ({"args": '[UUID("x")]'}, "Enter a valid JSON."),
+        ({"args": '[UUID("x")]'}, "at line 1, column 2. Enter a valid JSON."),
         ({"kwargs": '{"color": Color("green")}'}, "must be Color("),
     ):
         response = admin_client.post(url, change_form_data(html, **changed))
@@ -101,3 +101,6 @@ def test_schedule_form_keeps_types(admin_client):
     assert repr(schedule.args) == "[Decimal('1.10'), 2]"
     admin_client.post(schedule_url(schedule), schedule_form_data(args='["1.10", 2]'))
     assert Schedule.objects.get().args == ["1.10", 2]
+    data = schedule_form_data(args='[Decimal("1.10") 2]')
+    response = admin_client.post(schedule_url(schedule), data)
+    assert "a mistake at line 1, column 18." in response.content.decode()

@@ -148,3 +148,26 @@ def test_keys_and_size_are_checked():
     dump_typed([ID], size)
     with pytest.raises(ValueError, match="longer than"):
         dump_typed([ID], size - 1)
+
+
+@pytest.mark.parametrize(
+    "before, after",
+    [
+        ('[Page({"size": 50', ",}), shop.Order(7)]"),
+        ('[Page({"size": 50}) ', "shop.Order(7)]"),
+        ('[Page({"a": ")]", "draft": ', "False})]"),
+        ('[Page({\n"heading": ', "“May”})]"),
+        ("[a(1), Page({}", "]"),
+        ("[a(1), Page([1", "))]"),
+        ("[a(1), a(1", '], "b": [2)]'),
+        ("[a(1)", ")]"),
+        ("[a(1), Page({}", ""),
+        ("[a(1), ", "Page()]"),
+        ("[a(1), ", "Page(1, 2)]"),
+        ("[a(1), ", 'Decimal("9,50")]'),
+    ],
+)
+def test_mistake_is_reported_at_its_position(before, after):
+    with pytest.raises(json.JSONDecodeError) as caught:
+        typed_json.loads(before + after)
+    assert caught.value.pos == len(before)

@@ -22,7 +22,7 @@ from django_leasequeue.tasks.argument_types import check_argument_types
 from django_leasequeue.tasks.manual import DispatchRefused, ManualTask, get_manual_task
 from django_leasequeue.tasks.origins import dispatched_by
 from django_leasequeue.tasks.queue_selection import get_unknown_queue_warnings
-from django_leasequeue.utils.parsing import parse_json
+from django_leasequeue.utils.parsing import format_position, parse_json
 
 HELP = "Start a task by hand. Exits with 1 if the job is skipped as a duplicate."
 # What a duplicate did to the job that holds its dedup id.
@@ -157,14 +157,14 @@ def _parse_arguments(task: ManualTask, flag: str, value: Any, cls: type) -> Any:
         return cls()
     if isinstance(value, str):
         try:
-            value = parse_json(value)
+            value = parse_json(value, may_quote=True)
         except ValueError as error:
             if task.options.redaction is None:
                 raise usage_error(f"{flag}: {format_error(error)}") from None
             # The error may quote a value that the task redacts.
             raise usage_error(
-                f"{flag} is not valid JSON, or repeats a key. See --help for how to write "
-                "decimals, times, enum members and rows."
+                f"{flag} is not valid JSON{format_position(error) or ', or repeats a key'}. "
+                "See --help for how to write decimals, times, enum members and rows."
             ) from None
     elif isinstance(value, frozendict):
         value = dict(value)

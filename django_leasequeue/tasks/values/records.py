@@ -26,6 +26,7 @@ from django_leasequeue.typed_json import (
     AnnotatedValue,
     format_scalar,
     get_zone_names,
+    has_typed_values,
 )
 from django_leasequeue.utils.user_code import cache_by_class
 
@@ -86,11 +87,14 @@ def build_record(cls: Any, fields: Any) -> Any:
         )
     try:
         if not is_pydantic_model(cls):
-            return cls(**fields)
-        record = _build_model(cls, fields)
+            record = cls(**fields)
+            unknown = _find_ignored_keyword(record, fields)
+        else:
+            record = _build_model(cls, fields)
+            dumped = _dump_model(record) | dict.fromkeys(RESERVED_KEYS)
+            unknown = _find_missing_key(fields, dumped)
         # Pydantic ignores an unknown field, such as one that a deploy has renamed.
-        dumped = _dump_model(record) | dict.fromkeys(RESERVED_KEYS)
-        if not (unknown := _find_missing_key(fields, dumped)):
+        if not unknown:
             return record
         problem = f"it has no field {unknown!r}"
     except Exception as error:
@@ -99,8 +103,35 @@ def build_record(cls: Any, fields: Any) -> Any:
     raise TypeError(f"A {cls.__name__} can't be built from these fields: {problem}.")
 
 
+def _find_ignored_keyword(record: Any, fields: dict[str, Any]) -> str | None:
+    """Return a field that a Pydantic dataclass has not taken: it is gone, or has an alias."""
+    if hasattr(cls := type(record), "__pydantic_validator__"):
+        for name in fields.keys() - inspect.signature(cls).parameters:
+            if getattr(record, name, dataclasses.MISSING) != fields[name]:
+                return name
+    return None
+
+
+def find_edited_unset_field(cls: Any, fields: dict[str, Any]) -> str | None:
+    """Return a field that a Pydantic model lists as unset, but that isn't at its default."""
+    # The dispatch reports a model that can't be built.
+    with suppress(Exception):
+        for _, model, name in _iter_model_fields(build_record(cls, fields)):
+            if name not in (names := model.model_fields_set):
+                given = {k: v for k, v in _dump_model(model).items() if k in names}
+                models = [model, *(_build_model(type(model), given) for _ in range(2))]
+                value, default, again = (_get_comparable(vars(m)[name]) for m in models)
+                # A default such as a random id differs each time, and so proves nothing.
+                if value != default == again:
+                    return name
+    return None
+
+
 def _describe_error(cls: Any, fields: dict[str, Any], error: Exception) -> str:
     if is_pydantic_model(cls):
+        # Converting such a value would give a string to a field that is annotated Any.
+        if typed := [name for name in fields if has_typed_values(fields[name])]:
+            return f'{typed[0]} takes plain JSON, such as "1.10" for Decimal("1.10")'
         with suppress(AttributeError):
             first = error.errors()[0]  # type: ignore[attr-defined]
             return f"{'.'.join(map(str, first['loc'])) or 'it'} has the error {first['type']!r}"

@@ -24,9 +24,8 @@ from django_leasequeue.tasks.values.conversion import (
     Place,
     build_value,
     convert_value,
-    mark_argument,
     mark_value,
-    prepare_argument,
+    prepare_record,
     rebuild_marked_value,
 )
 from django_leasequeue.tasks.values.records import is_record_class
@@ -41,7 +40,7 @@ def mark_result_item(value: Any, classes: Classes) -> Any:
     # A Pydantic model is converted to a dict, whatever the annotation says.
     if is_dataclass(type(value)) and is_record_class(type(value)):
         place = Place([*map(Choice, classes)])
-        return convert_value(value, place, mark_argument, prepare_argument)
+        return convert_value(value, place, mark_value, prepare_record)
     return value
 
 

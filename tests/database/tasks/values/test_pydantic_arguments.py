@@ -215,3 +215,40 @@ def test_redact_function_gets_a_result_with_a_model_as_it_is_stored():
     job = run_task(function)
     with temporary_task(function, name=job.task, redact=redact) as task:
         assert task.options.redaction.redact_result(job.result) == ["***", 7]
+
+
+def make_cleanup(name="dry_run", config=None, **options):
+    namespace = {
+        "__annotations__": {name: bool},
+        name: pydantic.Field(False, **options),
+    }
+    return pydantic.dataclasses.dataclass(type("Cleanup", (), namespace), config=config)
+
+
+@pytest.mark.parametrize(
+    "changes, arrives",
+    [
+        ({}, True),
+        ({"name": "only_report"}, False),
+        ({"alias": "dryRun"}, False),
+        ({"alias": "dryRun", "config": {"validate_by_name": True}}, True),
+        ({"name": "only_report", "alias": "dry_run"}, True),
+    ],
+    ids=str,
+)
+def test_dataclass_never_drops_a_stored_field(changes, arrives):
+    received = []
+
+    def deploy(cls):
+        def clean_up(options: cls):
+            received.extend(vars(options).values())
+
+        return temporary_task(clean_up, name="tests.own")
+
+    with deploy(old := make_cleanup()) as task:
+        task.dispatch(old(dry_run=True))
+    with deploy(make_cleanup(**changes)):
+        mismatches = str([*find_argument_mismatches("default")])
+        run_jobs(raises=False)
+    assert ("it has no field 'dry_run'" in mismatches) != arrives
+    assert received == ([True] if arrives else [])
