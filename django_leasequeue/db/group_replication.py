@@ -15,6 +15,7 @@ from typing import Any
 from django.db import connections, transaction
 
 from django_leasequeue.db.errors import in_transaction
+from django_leasequeue.utils.private_api.transactions import keep_commit_callbacks_flag
 
 # Caches is_multi_primary() by alias, host and port.
 _is_multi_primary_by_server: dict[tuple[str, str, str], bool] = {}
@@ -70,7 +71,7 @@ def checked_atomic(using: str, *, first_sql: str | None = None) -> Iterator[None
         with connection.cursor() as cursor:
             cursor.execute(sql)
 
-    with transaction.atomic(using=using):
+    with keep_commit_callbacks_flag(connection), transaction.atomic(using=using):
         if first_sql:
             execute(first_sql)
         if must_check:

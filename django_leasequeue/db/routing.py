@@ -10,11 +10,14 @@ from contextlib import suppress
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db import connections, router
 from django.db.transaction import TransactionManagementError
 
 from django_leasequeue.utils.private_api.framework import get_routers
-from django_leasequeue.utils.private_api.transactions import is_test_case_atomic_block
+from django_leasequeue.utils.private_api.transactions import (
+    is_running_commit_callbacks,
+    is_test_case_atomic_block,
+)
 
 
 def has_queue_router() -> bool:
@@ -76,23 +79,34 @@ def check_queue_database(queues: Iterable[str], using: str) -> None:
             )
 
 
-def is_outside_transaction(using: str) -> bool:
-    """Return whether the caller has a transaction on the default database, but not on `using`."""
-    return (
-        using != DEFAULT_DB_ALIAS
-        and is_atomic(DEFAULT_DB_ALIAS)
-        and not is_atomic(using)
-    )
+def find_other_transaction(using: str) -> str | None:
+    """Return the alias of a transaction of the caller that wouldn't cover a write to `using`.
+
+    Return None if `using` has a transaction too, or in an on_commit() callback, whose rows
+    are committed. With ATOMIC_REQUESTS on two databases, the callbacks of the first run
+    inside the transaction of the second.
+    """
+    if len(connections.settings) == 1:
+        return None
+    # A project with a database for each tenant has too many to create their connections.
+    used = connections.all(initialized_only=True)
+    aliases = [each.alias for each in used if each.in_atomic_block]
+    aliases = [*filter(is_atomic, aliases)]
+    if not aliases or using in aliases or any(map(is_running_commit_callbacks, used)):
+        return None
+    # The last database has the outermost transaction of a request.
+    return aliases[-1]
 
 
 def check_transaction_covers(using: str) -> None:
     """Raise an error if the routers send a job to a database outside the caller's transaction."""
-    if is_outside_transaction(using):
+    if other := find_other_transaction(using):
         raise TransactionManagementError(
-            f"The job would be stored in the database {using!r}, outside your transaction, so "
-            "it could start before your commit and survive a rollback. Dispatch in "
-            "transaction.on_commit(). To dispatch at once, name the database, as in "
-            f"task.using(database={using!r}) or the OPTIONS of a TASKS backend."
+            f"The job would be stored in the database {using!r}, outside your transaction on "
+            f"{other!r}, so it could start before your commit and survive a rollback. "
+            f"Dispatch in transaction.on_commit(..., using={other!r}). To dispatch at once, "
+            f"name the database, as in task.using(database={using!r}) or the OPTIONS of a "
+            "TASKS backend."
         )
 
 

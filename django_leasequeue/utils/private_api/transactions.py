@@ -80,6 +80,30 @@ def will_commit_on_exit(connection: Any) -> bool:
     return connection.in_atomic_block and connection.commit_on_exit
 
 
+def is_running_commit_callbacks(connection: Any) -> bool:
+    """Return whether the connection has committed, and is calling its on_commit() callbacks.
+
+    Django clears this flag early if a callback has a transaction of its own. If a callback
+    raises, the flag stays until the next transaction or connection.
+    """
+    return (
+        connection.run_commit_hooks_on_set_autocommit_on
+        and connection.autocommit
+        and connection.connection is not None
+    )
+
+
+@contextmanager
+def keep_commit_callbacks_flag(connection: Any) -> Iterator[None]:
+    """Keep a transaction in the block from ending is_running_commit_callbacks()."""
+    was_running = is_running_commit_callbacks(connection)
+    try:
+        yield
+    finally:
+        if was_running:
+            connection.run_commit_hooks_on_set_autocommit_on = True
+
+
 def is_test_case_atomic_block(connection: Any, index: int) -> bool:
     """Return whether a TestCase has opened the atomic block at `index`. The outermost is 0."""
     blocks = _get_atomic_blocks(connection)
