@@ -124,7 +124,7 @@ def bind_task(
 
     def bind() -> Callable[[], Any]:
         rebuilt = rebuild_arguments(task, args, kwargs, trace_context)
-        real_args, real_kwargs = _with_rows(rebuilt)
+        real_args, real_kwargs = _with_rows(rebuilt, lock=task.atomic)
         return partial(task.func, *context_args, *real_args, **real_kwargs)
 
     async def call_async_task() -> Any:
@@ -134,10 +134,10 @@ def bind_task(
     return call_async_task if task.is_async else lambda: bind()()
 
 
-def _with_rows(arguments: Any) -> Any:
+def _with_rows(arguments: Any, lock: bool) -> Any:
     """Return a copy of rebuilt arguments with each RowReference replaced by its row."""
     references = [*iter_instances(arguments, RowReference)]
-    rows = dict(zip(map(id, references), fetch_rows(references), strict=True))
+    rows = dict(zip(map(id, references), fetch_rows(references, lock), strict=True))
 
     def replace_item(key: Any, item: Any) -> Any:
         return rows[id(item)] if id(item) in rows else map_items(item, replace_item)

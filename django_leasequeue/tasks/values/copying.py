@@ -8,6 +8,7 @@ from typing import Any
 from django.db.models import Model
 
 from django_leasequeue.tasks.values.records import is_record_class
+from django_leasequeue.tasks.values.rows import get_reference, is_saved
 from django_leasequeue.typed_json import SCALAR_CLASSES
 
 _SCALAR_TYPES = frozenset({type(None), bool, int, float, str, *SCALAR_CLASSES})
@@ -16,9 +17,10 @@ _SCALAR_TYPES = frozenset({type(None), bool, int, float, str, *SCALAR_CLASSES})
 def copy_items(container: Any) -> Any:
     """Return a list, dict or tuple with copies of the containers in it, at any depth.
 
-    The result is `container` itself if it holds only scalars. Rows and records are
-    copied too. deepcopy() is several times slower, and would also copy objects that the
-    dispatch is going to refuse, such as querysets.
+    The result is `container` itself if it holds only scalars. Records are copied too,
+    and rows become references, so that a batch doesn't keep their fields in memory.
+    deepcopy() is several times slower, and would also copy objects that the dispatch is
+    going to refuse, such as querysets.
     """
     for item in container.values() if type(container) is dict else container:
         if type(item) not in _SCALAR_TYPES:
@@ -47,7 +49,7 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
         result = value._make([_copy(item, copies) for item in value])
     elif issubclass(cls, Model):
         # An unsaved row may yet be saved before the dispatch, as by bulk_create().
-        result = value if value._state.adding else copy(value)
+        result = get_reference(value) if is_saved(value) else value
     elif is_record_class(cls):
         result = _copy_record(value, copies)
     copies[id(value)] = result

@@ -16,7 +16,7 @@ from datetime import timedelta
 
 from django.db import Error, connections, router, transaction
 
-from django_leasequeue import db
+from django_leasequeue import clock, db
 from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 from django_leasequeue.jobs.leases.settle import (
@@ -58,6 +58,9 @@ _MAX_RETRY_DELAY_SECONDS = 2.0
 # Bounds of the exponential backoff between attempts to store the outcome while the
 # job's row is locked.
 _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.5
+# The transaction that has locked the job's row may be waiting for a row that the task has
+# locked. The database can't see that deadlock, as the task polls, so the task gives way.
+_MAX_WAIT_FOR_JOB_ROW_SECONDS = 3.0
 
 # A function that stores an outcome on the database with the given alias. It must write in
 # the current thread, and may raise database errors.
@@ -95,6 +98,10 @@ def job_row_shows_commit(
 
 class _RollbackRequested(Exception):
     """Raised to leave the atomic block and roll back its transaction."""
+
+
+class JobRowLocked(Exception):
+    """An atomic task's success couldn't be stored, because the job's row stayed locked."""
 
 
 class AtomicTaskRun:
@@ -164,10 +171,17 @@ class AtomicTaskRun:
         """Mark the job as succeeded, retrying while another transaction has its row locked."""
         transaction_renewal.renew_lease_if_due(self.job, self.context)
         pause = _INITIAL_BACKOFF_SECONDS
+        deadline = clock.now() + _MAX_WAIT_FOR_JOB_ROW_SECONDS
         while True:
             settled = self.settle(self.job, self.outcome, self.using)
             if settled.write_status is not SettleStatus.BUSY:
                 return settled
+            # A job that can't be repeated has nothing to gain from a rollback.
+            if clock.now() >= deadline and self._may_repeat():
+                raise JobRowLocked(
+                    "The task was rolled back, because another transaction has locked its "
+                    "job's row, and may be waiting for a row that the task had locked."
+                )
             with StallDetectionPause():
                 time.sleep(random.uniform(pause / 2, pause))
             pause = min(pause * 2, _MAX_BACKOFF_SECONDS)
@@ -211,9 +225,10 @@ class AtomicTaskRun:
             db.is_connection_lost,
             db.is_read_only_or_full,
         )
-        # The rollback doesn't undo what the task has done outside the database.
-        may_repeat = get_max_recoveries(self.job, self.lifecycle.task) > 0
-        if may_repeat and any(check(error, connection) for check in database_causes):
+        if self._may_repeat() and (
+            isinstance(error, JobRowLocked)
+            or any(check(error, connection) for check in database_causes)
+        ):
             # The task is not at fault and all its writes were rolled back, so don't
             # count the attempt.
             entry, times = build_repeated_error_entry(self.job, error)
@@ -221,3 +236,7 @@ class AtomicTaskRun:
                 wait = timedelta(seconds=random.uniform(0, _MAX_RETRY_DELAY_SECONDS))
                 return RetryLater(wait, entry, counted=False)
         return failed_attempt_outcome(self.job, self.lifecycle.task, error)
+
+    def _may_repeat(self) -> bool:
+        # A rollback doesn't undo what the task has done outside the database.
+        return get_max_recoveries(self.job, self.lifecycle.task) > 0

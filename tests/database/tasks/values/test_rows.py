@@ -2,8 +2,10 @@
 
 import copy
 import pickle
+import weakref
 from dataclasses import dataclass
 from datetime import date
+from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import ANY
 from uuid import UUID
@@ -13,7 +15,7 @@ from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.contrib.auth.base_user import AbstractBaseUser
 from django.contrib.auth.models import AnonymousUser, Group, User
-from django.db import connection, models
+from django.db import connection, connections, models
 from django.db.models import Model
 from django.test.utils import CaptureQueriesContext
 from django.utils.functional import SimpleLazyObject
@@ -21,12 +23,14 @@ from django.utils.functional import SimpleLazyObject
 from django_leasequeue import (
     Concurrency,
     Dedup,
+    JobSpec,
     Rate,
     RowReference,
     Snooze,
     chain,
     every,
 )
+from django_leasequeue.checks.other_apps import check_tenant_apps
 from django_leasequeue.checks.tables import find_argument_mismatches
 from django_leasequeue.jobs.errors.error_filter import ErrorFilter
 from django_leasequeue.jobs.search import JobSearch, find_newest_matches
@@ -207,6 +211,19 @@ def test_row_of_a_tenant_is_refused(effect, settings, name):
         run_task(get_name, effect)
 
 
+@pytest.mark.parametrize("public", ["public", "shared"])
+def test_row_of_a_type_of_tenant_is_refused(effect, settings, public):
+    settings.HAS_MULTI_TYPE_TENANTS, settings.PUBLIC_SCHEMA_NAME = True, public
+    both = ["tests", "django_leasequeue"]
+    settings.TENANT_TYPES = {public: {"APPS": both}, "store": {"APPS": []}}
+    assert run_task(get_name, effect).result == "old"
+    assert check_tenant_apps() == []
+    settings.TENANT_TYPES["depot"] = {"APPS": both}
+    with pytest.raises(TypeError, match="Pass the schema's name"):
+        run_task(get_name, effect)
+    assert [error.id for error in check_tenant_apps()] == ["leasequeue.E306"]
+
+
 def test_row_of_another_database(effect):
     other = Effect.objects.using("other").create(pk=effect.pk, name="other")
     job = run_task(get_names, [other, effect])
@@ -214,14 +231,47 @@ def test_row_of_another_database(effect):
     assert job.args[0][0].value == {"pk": effect.pk, "database": "other"}
 
 
-def test_row_of_a_replica_is_fetched_from_the_primary(effect, settings):
-    class Router:
-        def db_for_write(self, model, **hints):
-            return "default"
+def write_to_default(settings, **methods):
+    router = SimpleNamespace(db_for_write=lambda *_, **__: "default", **methods)
+    settings.DATABASE_ROUTERS = [router]
+
+
+@pytest.mark.parametrize("sign", ["db_for_read", "allow_relation", "MIRROR"])
+def test_row_of_a_replica_is_fetched_from_the_primary(
+    effect, settings, monkeypatch, sign
+):
+    def db_for_read(model, **hints):
+        return "other" if model is Effect else None
+
+    def allow_relation(*rows):
+        return {row._state.db for row in rows} == {"default", "other"}
 
     stale = Effect.objects.using("other").create(pk=effect.pk, name="stale")
-    settings.DATABASE_ROUTERS = [Router()]
-    assert run_task(get_name, stale).result == "old"
+    methods = {"db_for_read": db_for_read, "allow_relation": allow_relation}
+    with monkeypatch.context() as patch:
+        if sign == "MIRROR":
+            patch.setitem(connections.settings["other"]["TEST"], sign, "default")
+        write_to_default(settings, **{sign: methods.get(sign)})
+        assert run_task(get_name, SimpleLazyObject(lambda: stale)).result == "old"
+        assert RowReference(Effect, effect.pk, "default") == stale
+    assert stale._state.db == "other"
+
+
+def test_row_that_the_routers_would_exchange_for_another_is_refused(effect, settings):
+    archived = Effect.objects.using("other").create(pk=effect.pk, name="archived")
+    write_to_default(settings)
+    assert RowReference(Effect, effect.pk, "default") != archived
+    with named(get_name) as task:
+        job = task.dispatch(effect).job
+        for store in (
+            lambda: task.dispatch(archived),
+            lambda: Job.objects.dispatch_many([task.spec(archived)]),
+            lambda: Job.objects.all().change(args=[archived]),
+            lambda: Schedule.objects.put("s", task, every(days=1), args=[archived]),
+        ):
+            with pytest.raises(ValueError, match="is from the database 'other'"):
+                store()
+    assert Job.objects.get() == job
 
 
 def test_rows_in_containers_and_variable_arguments(effect):
@@ -300,6 +350,23 @@ def test_spec_keeps_the_row_that_was_passed(effect):
         added = Job.objects.dispatch_many(specs)
         run_jobs()
     assert [job.wait(0) for job, _ in added] == ["old", "later"]
+
+
+def test_spec_keeps_only_a_reference(effect):
+    row = Effect.objects.get()
+    with named(get_names) as task:
+        specs = [
+            task.spec([row]),
+            task.using(priority=1).spec(effects=[row]),
+            JobSpec(task, [[row]]),
+        ]
+        row = weakref.ref(row)
+        assert row() is None
+        kept = [specs[0].args[0], specs[1].kwargs["effects"], specs[2].args[0]]
+        assert [type(each) for [each] in kept] == [RowReference] * 3
+        added = Job.objects.dispatch_many(specs)
+        run_jobs()
+    assert [job.wait(0) for job, _ in added] == [["old"]] * 3
 
 
 def test_workflow(effect):
