@@ -101,7 +101,9 @@ def keep_commit_callbacks_flag(connection: Any) -> Iterator[None]:
         yield
     finally:
         if was_running:
-            connection.run_commit_hooks_on_set_autocommit_on = True
+            set_existing_attributes(
+                connection, run_commit_hooks_on_set_autocommit_on=True
+            )
 
 
 def is_test_case_atomic_block(connection: Any, index: int) -> bool:

@@ -132,6 +132,28 @@ def test_commit_hooks_decide_which_callbacks_run(fresh):
     assert calls == ["c", "a"]
 
 
+def test_running_commit_callbacks_are_recognized(fresh):
+    seen = []
+
+    def look():
+        seen.append(transactions.is_running_commit_callbacks(fresh))
+
+    def callback():
+        look()
+        with (
+            transactions.keep_commit_callbacks_flag(fresh),
+            transaction.atomic("fresh"),
+        ):
+            look()
+        look()
+
+    with transaction.atomic("fresh"):
+        transaction.on_commit(callback, using="fresh")
+        look()
+    look()
+    assert seen == [False, True, False, True, False]
+
+
 @pytest.mark.skipif(
     connection.vendor != "sqlite", reason="SQLite has transaction modes"
 )
