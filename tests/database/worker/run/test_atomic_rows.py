@@ -88,7 +88,8 @@ def test_only_rows_that_an_atomic_task_takes_are_locked(effect, is_atomic):
 
 
 def test_task_does_not_wait_for_other_rows_of_the_table():
-    unrelated, *rows = [Effect.objects.create() for _ in range(6)]
+    rows = [Effect.objects.create() for _ in range(30)]
+    unrelated = rows.pop(15)
 
     def function(rows: list[Effect]): ...
 
