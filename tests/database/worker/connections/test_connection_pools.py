@@ -6,7 +6,7 @@ import os
 from unittest import mock
 
 import pytest
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
@@ -268,3 +268,15 @@ def test_worker_with_pool_smaller_than_thread_count(worker_process, mode):
     assert worker.wait() == 0, worker.output
     assert set(Job.objects.values_list("status", "attempts")) == {("succeeded", 1)}
     assert "Traceback" not in worker.output
+
+
+@pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
+def test_connection_with_an_unfinished_stream_is_replaced(pooled, block):
+    def read_twice():
+        with block(), JobConnections():
+            rows = connection.cursor().stream("SELECT generate_series(1, 100000)")
+            next(rows)
+        with JobConnections():
+            return Job.objects.count()
+
+    assert call_in_thread(read_twice) == 0
