@@ -3,11 +3,13 @@
 import copy
 import inspect
 import pickle
+from dataclasses import dataclass
 
 import pytest
 
 from django_leasequeue import exceptions
 from django_leasequeue.exceptions import EndRun, LeaseQueueError
+from django_leasequeue.tasks.tracebacks import get_class_path
 
 EXAMPLES = [
     exceptions.UnknownTask("shop.send", close="shop.sent"),
@@ -51,11 +53,18 @@ def test_every_error_has_an_example():
         if cls.__module__ == exceptions.__name__
     }
     classes.remove(exceptions.LeaseQueueWarning)
-    assert {type(error) for error in EXAMPLES} == classes - {LeaseQueueError, EndRun}
+    assert {type(copy.copy(error)) for error in EXAMPLES} == classes - {
+        LeaseQueueError,
+        EndRun,
+    }
 
 
-def test_only_errors_are_caught_by_except_exception():
-    passing = [error for error in EXAMPLES if not isinstance(error, Exception)]
+def test_only_the_classes_of_errors_derive_from_exception():
+    passing = [
+        error
+        for error in EXAMPLES
+        if not issubclass(getattr(exceptions, type(error).__name__), Exception)
+    ]
     assert {type(error).__name__ for error in passing} == {
         *("Retry", "Snooze", "Discard", "Cancel"),
         *("JobCancelled", "JobRunAborted", "JobSuspended"),
@@ -76,9 +85,30 @@ def test_message_includes_every_attribute(error):
 def test_errors_survive_copy_and_pickle(error):
     """An exception that can't be unpickled would break a process pool that returns it."""
     for restored in (copy.copy(error), pickle.loads(pickle.dumps(error))):
-        assert type(restored) is type(error)
+        assert type(restored) is getattr(exceptions, type(error).__name__)
         assert str(restored) == str(error)
         assert vars(restored) == vars(error)
+
+
+@for_each_example
+def test_every_exception_is_ordinary_outside_a_run(error):
+    cls = getattr(exceptions, type(error).__name__)
+    created = cls.__new__(cls)
+    assert isinstance(created, cls) and isinstance(created, Exception)
+    assert get_class_path(type(created)) == get_class_path(cls)
+
+
+def test_subclasses_are_ordinary_outside_a_run():
+    @dataclass(frozen=True)
+    class RateLimited(exceptions.Snooze):
+        delay: int
+
+    class Unreachable(exceptions.Retry, OSError):
+        pass
+
+    assert isinstance(RateLimited(delay=5), Exception)
+    assert RateLimited(5) == RateLimited(5)
+    assert type(Unreachable(5)) is Unreachable
 
 
 def test_unknown_task_is_a_lookup_error():

@@ -6,6 +6,7 @@ from typing import Any
 from django_leasequeue.exceptions import (
     Cancel,
     Discard,
+    EndRun,
     JobCancelled,
     JobRunAborted,
     Retry,
@@ -15,6 +16,9 @@ from django_leasequeue.exceptions import (
     UnsupportedResult,
 )
 from django_leasequeue.worker.interruption.termination import RunTerminated
+from django_leasequeue.worker.patches.programs import may_work_for_job
+
+EndRun._may_be_in_run = staticmethod(may_work_for_job)
 
 # Exceptions with which a task controls its job's outcome. If an exception group
 # contains several, the one listed first wins.
@@ -30,6 +34,14 @@ _CONTROL_FLOW_EXCEPTIONS = (
     Snooze,
     Retry,
 )
+
+
+def raise_if_returned[T](value: T) -> T:
+    """Return a function's value, or raise it if it is meant to end the run, as Snooze is."""
+    # Avoid isinstance(), which evaluates lazy objects.
+    if issubclass(value if type(value) is type else type(value), EndRun):  # type: ignore[arg-type]
+        raise value  # type: ignore[misc]
+    return value
 
 
 def is_snooze_or_retry(error: BaseException) -> bool:

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
+from django_leasequeue.exceptions import EndRun
 from django_leasequeue.worker.connections.statement_cancel import StatementCanceller
 from django_leasequeue.worker.interruption.interrupts import BlockInterrupter
 from django_leasequeue.worker.threads import create_thread
@@ -72,5 +73,9 @@ class InterruptibleBlock(BlockInterrupter):
             time.sleep(_POLL_INTERVAL_SECONDS)
 
     def _send_next_error(self) -> None:
-        if self._unsent_errors and self.interrupt(self._unsent_errors[0]):
+        if not self._unsent_errors:
+            return
+        if isinstance(error := self._unsent_errors[0], EndRun):
+            error._set_ordinary(False)  # It may have been created outside the run.
+        if self.interrupt(error):
             self._unsent_errors.popleft()

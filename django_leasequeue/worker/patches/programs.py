@@ -175,6 +175,11 @@ def _get_job() -> ClaimedJob | None:
     return current_job.get() or get_owner(threading.current_thread())
 
 
+def may_work_for_job() -> bool:
+    """Return whether the caller works for a job. Without the patches, any thread may."""
+    return _get_job() is not None or scope.is_missing(ThreadPoolExecutor, "submit")
+
+
 def get_owner(instance: object) -> ClaimedJob | None:
     """Return the job for which a thread or a process pool works, if that is known."""
     reference = getattr(instance, _OWNER, None)

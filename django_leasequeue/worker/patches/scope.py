@@ -53,6 +53,11 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         setattr(owner, name, call)
 
 
+def is_missing(owner: Any, name: str) -> bool:
+    """Return whether the process is running jobs without a patch of this attribute."""
+    return _block_count > 0 and (owner, name) not in _wrapped
+
+
 def _restore(owner: Any, name: str, previous: Any, replacement: Any) -> None:
     if vars(owner).get(name) is not replacement:
         return  # Another library has wrapped the replacement, and would lose its patch.

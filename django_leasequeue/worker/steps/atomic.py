@@ -22,9 +22,13 @@ from django_leasequeue.jobs.steps.records import (
     record_step_in_transaction,
 )
 from django_leasequeue.limits.kept_pauses import keep_pauses
+from django_leasequeue.worker.connections.job_connections import drop_if_busy
 from django_leasequeue.worker.connections.transaction_renewal import renew_lease_if_due
 from django_leasequeue.worker.error_redaction import redact_error
-from django_leasequeue.worker.interruption.control_flow import is_snooze_or_retry
+from django_leasequeue.worker.interruption.control_flow import (
+    is_snooze_or_retry,
+    raise_if_returned,
+)
 from django_leasequeue.worker.reporting.log import log_job_message, logger
 from django_leasequeue.worker.steps.generators import call_sync, run_generator_blocking
 from django_leasequeue.worker.steps.results import serialize_result
@@ -87,7 +91,10 @@ class _Transaction:
         with keep_pauses(is_snooze_or_retry), read_committed_transaction(self.using):
             # This callback runs before those of the function, which may raise.
             transaction.on_commit(self._on_commit, using=self.using)
-            value = call()
+            try:
+                value = raise_if_returned(call())
+            finally:
+                drop_if_busy(connections[self.using])
             self.has_returned = True
             self._record(call, value, clock.now() - started_at)
             self.is_recorded = True

@@ -16,13 +16,12 @@ SUBSTITUTE = "_leasequeue_substitute"
 
 
 def get_loaded_classes(base: type) -> dict[str, list[Any]]:
-    """Return a class and its subclasses by path, without the substitutes."""
+    """Return a class and its subclasses by path, without those that stand in for another."""
     classes: dict[str, list[Any]] = {}
     remaining = [base]
     for kind in remaining:
-        if SUBSTITUTE not in vars(kind) and kind not in classes.setdefault(
-            get_class_path(kind), []
-        ):
+        is_stand_in = SUBSTITUTE in vars(kind) or "_declared_class" in vars(kind)
+        if not is_stand_in and kind not in classes.setdefault(get_class_path(kind), []):
             classes[get_class_path(kind)].append(kind)
             remaining += type.__subclasses__(kind)
     return classes

@@ -128,7 +128,8 @@ class StepQueries:
                 return future.result()
             except JobRunAborted as error:
                 self.context.lose(error.why)
-                raise
+                # The store's thread has created the error outside the run.
+                raise JobRunAborted(error.job_id, error.why) from None
             except StepStoreUnavailable as unavailable:
                 rejections += not unavailable.is_outage
                 if (

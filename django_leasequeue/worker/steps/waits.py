@@ -26,6 +26,7 @@ from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.states import StepKind
 from django_leasequeue.tasks.time_arguments import clean_end_time
 from django_leasequeue.worker.error_redaction import note_result
+from django_leasequeue.worker.interruption.control_flow import raise_if_returned
 from django_leasequeue.worker.steps.generators import (
     WaitGenerator,
     is_in_event_loop,
@@ -129,13 +130,13 @@ def _remind(steps: StepRunner, wait: Wait) -> Awaitable[None] | None:
 
     async def finish(result: Awaitable[object]) -> None:
         with _fail_on_error(steps):
-            await result
+            raise_if_returned(await result)
 
     assert wait.remind is not None
     # The next reminder would get the records of this one's steps, and skip them.
     steps.scopes.get()[-1].is_reminder = True
     with _fail_on_error(steps):
-        result = wait.remind()
+        result = raise_if_returned(wait.remind())
     return finish(result) if inspect.isawaitable(result) else None
 
 

@@ -148,7 +148,9 @@ def test_passes_except_exception(place, name):
 
     went_on = []
     assert run_in_worker(work if place in SYNC_PLACES else awork) == expected
-    assert went_on == []
+    # In a helper thread, check() raises an ordinary exception.
+    is_in_pool = place in (in_thread_pool, in_step_in_thread_pool)
+    assert bool(went_on) == (is_in_pool and end in (meet_cancel, meet_lost_lease))
 
 
 @pytest.mark.parametrize("method", ["asleep", "await_for"])
@@ -268,6 +270,54 @@ def test_cancelled_loop_that_skips_errors_cancels_its_follower():
     assert sent == [0]
 
 
+async def answer_later(value):
+    return value
+
+
+# Each way to hand the context a function, which returns what `get()` does.
+RETURNING = {
+    "step": lambda context, get: context.step("call", get),
+    "atomic_step": lambda context, get: context.atomic_step("call", get),
+    "each": lambda context, get: context.each("calls", [1], lambda item: get()),
+    "astep": lambda context, get: async_to_sync(context.astep)("call", get),
+    "astep, coroutine": lambda context, get: async_to_sync(context.astep)(
+        "call", answer_later, get()
+    ),
+    "aeach, awaitable": lambda context, get: async_to_sync(aeach)(context, get),
+}
+
+
+async def aeach(context, get):
+    await context.aeach("calls", [1], lambda item: answer_later(get()))
+
+
+@pytest.mark.parametrize(
+    ("get", "expected"),
+    [
+        (lambda: Snooze(600), ("pending", 0, 0)),
+        (lambda: Retry, ("pending", 1, 0)),
+        (Discard, ("failed", 1, 0)),
+        (Cancel, ("cancelled", 0, 0)),
+    ],
+)
+@pytest.mark.parametrize("method", RETURNING)
+def test_returned_request_is_raised(method, get, expected):
+    assert run_in_worker(lambda context: RETURNING[method](context, get)) == expected
+    assert not Step.objects.filter(kind=None).exists()
+    assert not any(
+        "TypeError" in e["exception_class"] for e in Job.objects.get().errors
+    )
+
+
+def test_request_that_a_reminder_returns_is_raised():
+    def work(context):
+        context.wait_for("ok", timeout=600, remind=Cancel, remind_every=60)
+
+    with temporary_task(work, name="tests.work", takes_context=True) as task:
+        task.dispatch()
+        assert [run.word for run in run_jobs(through=90)] == ["snoozed", "cancelled"]
+
+
 def test_request_of_a_backoff_gives_the_default_delay(caplog):
     def backoff(attempt):
         raise Discard
@@ -292,8 +342,9 @@ def test_request_before_the_task_is_called_is_a_failed_attempt(monkeypatch):
 def test_eager_job_that_is_discarded_raises_at_dispatch_but_not_in_a_command(settings):
     settings.LEASEQUEUE = {"IMMEDIATE": "eager"}
     with temporary_task(raiser(Discard), name="tests.work", takes_context=True) as task:
-        with pytest.raises(Discard):
+        with pytest.raises(Discard) as caught:
             task.dispatch()
+        assert isinstance(caught.value, Exception)  # A view would answer with a 500.
         call_command("jobs", "dispatch", "tests.work")
     assert list(Job.objects.values_list("status", flat=True)) == ["failed"] * 2
 
