@@ -1,5 +1,6 @@
 """Helpers for the tests of loops, sleeps and signals."""
 
+from collections import UserList
 from contextlib import contextmanager
 
 import pytest
@@ -50,6 +51,10 @@ def finish(function, **options):
     with job_of(function, **options) as job:
         run_jobs(through=3600)
         return job.wait()
+
+
+class Record(UserList):
+    """A list that outlives a job's runs, as a table would, so a loop's function may change it."""
 
 
 class Service:

@@ -12,6 +12,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
 from django_leasequeue.worker.steps import loops, parallel
 from tests.support.job_rows import temporary_task
+from tests.support.long_work import Record
 from tests.support.run_endings import ENDS_BEFORE_THE_TASK, INTERRUPTIONS, claim_next
 
 pytestmark = pytest.mark.django_db
@@ -87,7 +88,7 @@ def make_loop_task(is_async, done):
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_loop_continues_after_stops_between_items(is_async):
-    done = []
+    done = Record()
     with (
         dispatched(make_loop_task(is_async, done)),
         simulate_shutdown(after="labels", times=2),
@@ -98,7 +99,7 @@ def test_loop_continues_after_stops_between_items(is_async):
 
 
 def test_loop_fails_after_crash_that_follows_a_clean_stop():
-    done = []
+    done = Record()
     with (
         dispatched(make_loop_task(False, done)) as job,
         simulate_shutdown(after="labels"),
@@ -111,7 +112,7 @@ def test_loop_fails_after_crash_that_follows_a_clean_stop():
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_loop_fails_if_its_position_was_not_stored(is_async):
-    done, advance_loop = [], loops.advance_loop
+    done, advance_loop = Record(), loops.advance_loop
 
     def reject_after_first_item(*args):
         if done == [1]:
@@ -153,7 +154,7 @@ def test_job_fails_if_the_stop_has_cancelled_a_parallel_step(monkeypatch):
 
 
 def test_loop_in_a_coroutine_of_a_step_stops_cleanly():
-    done = []
+    done = Record()
 
     async def work(context):
         async def buy_all():

@@ -17,7 +17,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row, temporary_task
-from tests.support.long_work import Service, job_of, outcomes
+from tests.support.long_work import Record, Service, job_of, outcomes
 from tests.support.workflows import dispatch, finish, select, spec
 
 pytestmark = pytest.mark.django_db
@@ -30,13 +30,13 @@ def fail():
 
 @pytest.fixture
 def work():
-    return []
+    return Record()
 
 
 @pytest.fixture
 def failed(work):
     """Yield a job that got past a signal, a step and a sleep, and failed in a loop."""
-    outages = ["b"]
+    outages = Record(["b"])
 
     def ship(context):
         context.step("pay", work.append, context.wait_for("approval", timeout=600))

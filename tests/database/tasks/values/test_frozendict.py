@@ -17,6 +17,7 @@ from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import assert_dispatched, run_jobs
 from tests.models import Effect
 from tests.support.job_rows import temporary_task
+from tests.support.long_work import Record
 from tests.support.typed_values import Color
 
 pytestmark = pytest.mark.django_db
@@ -158,7 +159,7 @@ def test_change_and_meta_of_a_schedule():
 
 
 def test_steps_loops_signals_and_progress():
-    seen = []
+    seen = Record()
 
     def work(context):
         seen.append(context.step("count", lambda: frozendict(total=3)))

@@ -20,6 +20,7 @@ from django_leasequeue.worker.steps import loops
 from tests.models import Effect
 from tests.support.job_rows import row
 from tests.support.long_work import (
+    Record,
     copied_rows,
     create_rows,
     job_of,
@@ -44,7 +45,7 @@ def save_only_after_batches(settings, monkeypatch):
 
 def visit(items, body=lambda context, item: None, **options):
     """Run a loop in batches of two, with its retries. Return the items that it has begun."""
-    seen = []
+    seen = Record()
 
     def loop(context):
         def handle_item(item):
@@ -106,7 +107,7 @@ def test_exception_repeats_only_its_item(error):
 
 
 def test_async_exception_repeats_only_its_item():
-    seen = []
+    seen = Record()
 
     async def loop(context):
         async def handle_item(item):
@@ -163,7 +164,7 @@ def test_sleep_in_the_body_repeats_only_its_item(caught):
 
 
 def test_nested_loops():
-    seen = []
+    seen = Record()
 
     def body(context, outer):
         def handle_inner(inner):
@@ -196,7 +197,7 @@ def test_position_is_stored_after_a_batch_or_an_interval(
     monkeypatch, interval, expected
 ):
     monkeypatch.setattr(loops, "SAVE_INTERVAL_SECONDS", interval)
-    stored = []
+    stored = Record()
     visit(range(4), lambda *_: stored.append(Step.objects.get().result["done"]))
     assert stored == expected
 

@@ -18,7 +18,14 @@ from django_leasequeue.models import Job
 from django_leasequeue.testing import simulate_crash, simulate_shutdown
 from django_leasequeue.worker.steps import loop_sources
 from tests.models import Effect
-from tests.support.long_work import Service, create_rows, finish, job_of, outcomes
+from tests.support.long_work import (
+    Record,
+    Service,
+    create_rows,
+    finish,
+    job_of,
+    outcomes,
+)
 
 pytestmark = [pytest.mark.server, pytest.mark.django_db]
 UNMARKED = Effect.objects.exclude(pid=7)
@@ -215,7 +222,7 @@ def test_retry_gets_an_item_that_was_corrected(others, key):
 
 
 def test_shutdown_loses_no_item_of_a_chunk():
-    chunks = []
+    chunks = Record()
 
     def export(context):
         def handle_chunk(chunk):
@@ -231,7 +238,7 @@ def test_shutdown_loses_no_item_of_a_chunk():
 @pytest.mark.parametrize("options", [{"batch_size": 2}, {"chunk_size": 2}])
 def test_rows_that_came_later_are_not_visited_whatever_their_keys(options, monkeypatch):
     monkeypatch.setattr(loop_sources, "KEYS_PER_PAGE", 3)
-    seen = []
+    seen = Record()
 
     def create(keys):
         Session.objects.bulk_create(Session(key, "", timezone.now()) for key in keys)
@@ -258,7 +265,7 @@ def test_rows_that_came_later_are_not_visited_whatever_their_keys(options, monke
 )
 def test_list_keeps_the_items_that_it_began_with(build, monkeypatch):
     monkeypatch.setattr(loop_sources, "BYTES_PER_PAGE", 30)
-    seen = []
+    seen = Record()
 
     def close_days(context):
         def handle_day(day):
@@ -299,7 +306,7 @@ def test_loop_runs_without_a_total(problem, monkeypatch):
 
 
 def test_loop_releases_its_job_before_the_timeout(monkeypatch):
-    seen, now = [], clock.now
+    seen, now = Record(), clock.now
     monkeypatch.setattr(clock, "now", lambda: now() + 30 * len(seen))
 
     def slow(context):

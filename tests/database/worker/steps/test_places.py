@@ -12,7 +12,7 @@ from django_leasequeue.jobs.steps import records
 from django_leasequeue.models import Job, Step
 from django_leasequeue.testing import moving_clock, run_jobs
 from django_leasequeue.worker.steps import journal
-from tests.support.long_work import finish, job_of, outcomes
+from tests.support.long_work import Record, finish, job_of, outcomes
 
 pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 CALLS = {
@@ -38,7 +38,7 @@ def assert_refused(function):
 def test_two_items_cannot_share_a_name_even_if_the_task_catches_the_refusal(
     kind, pause
 ):
-    paid = []
+    paid = Record()
 
     def pay(context):
         def handle_invoice(invoice):

@@ -13,7 +13,7 @@ from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.jobs.steps.reports import count_failed_steps
 from django_leasequeue.models import Job, Step
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_shutdown
-from tests.support.long_work import Service, finish, job_of, outcomes
+from tests.support.long_work import Record, Service, finish, job_of, outcomes
 
 pytestmark = [pytest.mark.server, pytest.mark.spread, pytest.mark.django_db]
 NAMES = list("abcde")
@@ -108,7 +108,7 @@ def test_item_cannot_end_with_an_error_that_no_step_has_followed():
 @pytest.mark.parametrize("ending", ["first", "group", "retry", "snooze"])
 def test_retry_for_the_error_of_a_finished_item_is_refused(ending):
     def task(context):
-        bill_in_a_loop(context, Service(a=[OSError()]), errors := [])
+        bill_in_a_loop(context, Service(a=[OSError()]), errors := Record())
         group = ExceptionGroup("failed", errors)
         if ending in ("first", "group"):
             raise errors[0] if ending == "first" else group
@@ -124,7 +124,7 @@ def test_item_stays_finished_once_a_step_has_followed_its_error(later):
     service = Service(a=[OSError()], R=[OSError()])
 
     def task(context):
-        bill_in_a_loop(context, service, [])
+        bill_in_a_loop(context, service, Record())
         if later == "step":
             context.step("report", service, "R")
         elif context.fence[1] == 1:
@@ -147,7 +147,7 @@ def test_item_can_leave_an_inner_loop_inside_a_step():
 
         context.each("names", ["a", "b"], lambda n: context.step(n, search, n))
 
-    seen = []
+    seen = Record()
     finish(task)
     assert seen == [1, 2, 1, 2]
 
@@ -267,7 +267,7 @@ def test_items_can_run_their_steps_in_a_thread_that_is_older_than_the_loop():
 
 
 def test_loop_that_the_task_has_cancelled_stays_left():
-    calls = []
+    calls = Record()
 
     async def task(context):
         async def visit(name):
