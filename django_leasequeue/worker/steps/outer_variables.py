@@ -71,7 +71,8 @@ def _get_members(container: Any) -> list[Any]:
             return []
     if isinstance(container, defaultdict):
         # Merely reading a missing key adds an empty value.
-        empty, items = container.default_factory, list(container.items())
+        empty: object = container.default_factory
+        items = list(container.items())
         return [
             x for item in items if type(item[1]) is not empty or item[1] for x in item
         ]
