@@ -55,13 +55,13 @@ class Action(NamedTuple):
 def only_reschedules(outcome: str, options: Mapping[str, object]) -> bool:
     """Return whether the jobs with this outcome got a new due time, and kept their steps.
 
-    `options` are the action's keyword arguments. New arguments restart a job.
+    `options` are the action's keyword arguments. New arguments can restart a job.
     """
     given = {name for name, value in options.items() if value is not None}
     return outcome == "made_due" or (
         outcome == "changed"
         and bool(given & {"delay", "run_at"})
-        and not given & {"args", "kwargs"}
+        and (options.get("keep_steps") is True or not given & {"args", "kwargs"})
     )
 
 
