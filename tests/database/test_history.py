@@ -308,7 +308,7 @@ def test_steps_and_progress():
     step = events[Kind.STEP]
     assert step.words.startswith("Step “charge” completed in ")
     assert (step.detail, step.data["attempt"], step.data["round"]) == ("7", 1, 1)
-    job.retry()
+    job.retry(keep_steps=False)
     [step] = [event for event in job.timeline() if event.kind == Kind.STEP]
     assert step.words.startswith("Step “charge” of round 1 completed")
 
@@ -351,7 +351,7 @@ def test_cancelled():
 def test_manual_retry():
     job = JobFactory(succeeded=True, result=None)
     with dispatched_by("ann"):
-        job.retry()
+        job.retry(keep_steps=False)
     assert (
         event_description(job, Kind.RETRIED)
         == "Manually retried by ann, for a new round of attempts."

@@ -110,7 +110,9 @@ OPERATIONS = {
     ],
     "prune": [prune_all],
     "cancel": [lambda jobs: Job.objects.filter(pk__in=ids(jobs)).cancel()],
-    "retry": [lambda jobs: Job.objects.filter(pk__in=ids(jobs)).retry()],
+    "retry": [
+        lambda jobs: Job.objects.filter(pk__in=ids(jobs)).retry(keep_steps=False)
+    ],
     "change": [
         lambda jobs: Job.objects.filter(pk__in=ids(jobs)).change(priority=7),
         lambda jobs: Job.objects.filter(pk__in=ids(jobs)).change(delay=0, args=[3, 4]),

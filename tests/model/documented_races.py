@@ -349,7 +349,9 @@ class Replay:
 
     def retry(self, real, jobs, keep_steps=True, **selection):
         """Retry jobs, including the followers that are cancelled during the call."""
-        names, omitted = self.model._select_for_retry(jobs, **selection)
+        if keep_steps and selection.get("status") == "succeeded":
+            return self.model.apply(call("retry", jobs=jobs, **selection))
+        names, omitted = self.model._select_for_retry(jobs, keep_steps, **selection)
         followers, outdated_followers = self.model._plan_followers(names)
         stopped = self.model._find_stopped_followers(names)
         waiting = [job.name for job in self.model._get_jobs(stopped) if job.awaits_jobs]

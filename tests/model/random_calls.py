@@ -406,6 +406,8 @@ class RandomCalls:
         values = {name: self._one_of(CHANGE_VALUES[name]) for name in names}
         if "run_at" in values:
             values["run_at"] += self._model.now
+        if "arg" in values and self._maybe(2, 3):
+            values["keep_steps"] = self._maybe()
         return {"jobs": self._random_jobs(), **values}
 
     def force_release(self):

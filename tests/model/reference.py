@@ -466,16 +466,16 @@ class Model:
         """
         for job in self.jobs.values():
             if dedup_id and (job.queue, job.dedup_id) == (queue, dedup_id):
-                until = job.dedup_hold
-                is_unfinished = job.status in UNFINISHED_STATUSES
-                holds = until == "removed" or (until == "finished" and is_unfinished)
-                if (holds or self._is_in_dedup_window(job)) and not self._has_expired(
-                    job
-                ):
+                if self._holds_dedup_id(job):
                     return job
                 self._cancel_expired([job])
                 job.dedup_id, job.released_dedup_id = None, dedup_id
         return None
+
+    def _holds_dedup_id(self, job):
+        until, is_unfinished = job.dedup_hold, job.status in UNFINISHED_STATUSES
+        holds = until == "removed" or (until == "finished" and is_unfinished)
+        return (holds or self._is_in_dedup_window(job)) and not self._has_expired(job)
 
     def _get_duplicate_rules(self, holder, new, spec, by):
         """Return a duplicate's dedup options, with those that the holder's run makes necessary."""
@@ -597,15 +597,22 @@ class Model:
         """Retry jobs, and the followers that were cancelled for them.
 
         The queryset's filter lists the jobs' ids if `by_id` is True, and may name a
-        `status`. Without either, only failed jobs are retried.
+        `status`. Without either, only failed jobs are retried. A job that has succeeded
+        is never retried with `keep_steps`.
         """
-        names, omitted = self._select_for_retry(jobs, outdated, by_id, status)
+        names, omitted = self._select_for_retry(
+            jobs, keep_steps, outdated, by_id, status
+        )
         followers, outdated_followers = self._plan_followers(names)
         result = self._retry_jobs(names | followers, keep_steps, resumed=followers)
         return _add_omitted(result, omitted | outdated_followers)
 
-    def _select_for_retry(self, jobs, outdated=False, by_id=True, status=None):
+    def _select_for_retry(
+        self, jobs, keep_steps, outdated=False, by_id=True, status=None
+    ):
         """Return the names of the jobs to retry, and of those that are omitted."""
+        if keep_steps and status == "succeeded":
+            raise ExpectedError("ValueError")
         selected = [job for job in self._get_jobs(jobs) if status in (None, job.status)]
         self._cancel_expired(selected)
         names, omitted = {job.name for job in selected}, set()
@@ -613,6 +620,8 @@ class Model:
             omitted = {
                 j.name for j in selected if j.status in ("succeeded", "cancelled")
             }
+        elif keep_steps:
+            omitted = {job.name for job in selected if job.status == "succeeded"}
         if not outdated:
             omitted |= self._find_outdated(names - omitted)
         return names - omitted, omitted
@@ -620,29 +629,29 @@ class Model:
     def _find_outdated(self, names):
         """Return the names of those jobs that expired, or that a newer job has replaced."""
 
-        def replaces(newer, job):
-            return (
-                job.released_dedup_id is not None
-                and (newer.queue, newer.dedup_id) == (job.queue, job.released_dedup_id)
-                and newer.name > job.name
-                and newer.status == "succeeded"
-                and newer.arg != job.arg
-                and newer.name not in names  # Otherwise it keeps its dedup id.
+        def is_withdrawn(job):
+            is_superseded = job.cancelled_for_newer or job.superseded_by is not None
+            return self._expires_before(job, self.now) or (
+                job.status in ("failed", "cancelled") and is_superseded
             )
 
+        def keeps_dedup_id(job):
+            if job.status in UNFINISHED_STATUSES:
+                return self._holds_dedup_id(job)
+            return job.name in names and not is_withdrawn(job)
+
         def is_replaced(job):
-            return job.status in ("failed", "cancelled") and (
-                job.cancelled_for_newer
-                or job.superseded_by is not None
-                or any(replaces(other, job) for other in self.jobs.values())
+            # The job that took the dedup id may be gone, so the loss itself is the evidence.
+            if job.status not in ("failed", "cancelled") or not job.released_dedup_id:
+                return False
+            return not any(
+                other.name < job.name or other.arg == job.arg or keeps_dedup_id(other)
+                for other in self.jobs.values()
+                if (other.queue, other.dedup_id) == (job.queue, job.released_dedup_id)
             )
 
         jobs = self._get_jobs(names)
-        return {
-            job.name
-            for job in jobs
-            if self._expires_before(job, self.now) or is_replaced(job)
-        }
+        return {job.name for job in jobs if is_withdrawn(job) or is_replaced(job)}
 
     def _plan_followers(self, names):
         """Return the followers that a retry of these jobs brings back, and the outdated ones.
@@ -679,7 +688,7 @@ class Model:
         def retry(job):
             if job.status in UNFINISHED_STATUSES:
                 return "unfinished"
-            if job.name in closing:
+            if job.name in closing or (keep_steps and job.status == "succeeded"):
                 return "omitted"
             holders = [holder for other, holder in skipped if _waits_for(job, other)]
             dedup_key = job.queue, job.released_dedup_id
@@ -693,7 +702,7 @@ class Model:
             run_at = max(job.run_at, self.now) if job.name in resumed else self.now
             if job.status == "cancelled":
                 job.cancelled_order = job.cancelled_order or job.claim_order
-            self._restart(job, keep_steps and job.status != "succeeded")
+            self._restart(job, keep_steps)
             job.run_at = run_at
             job.awaits_jobs, job.after_group = bool(job.after), job.awaited_group
             retried[job.queue, job.dedup_id] = job
@@ -818,16 +827,24 @@ class Model:
 
     def change(
         self, jobs, delay=None, arg=None, queue=None, limits=None, concurrency=None,
-        rate=None, **values,
+        rate=None, keep_steps=None, **values,
     ):  # fmt: skip
-        """Update pending jobs. `values` may contain priority, run_at and max_attempts."""
+        """Update pending jobs. `values` may contain priority, run_at and max_attempts.
+
+        A new argument for a job with records needs `keep_steps`.
+        """
 
         def updated_copy(job):
             new = deepcopy(job)
             if arg not in (None, job.arg):
-                if job.open_waits:  # The wait is discarded, and so is its wake time.
-                    new.run_at = min(self.now, job.run_at)
-                self._set_argument(new, arg)
+                if keep_steps:
+                    new.arg = arg
+                else:
+                    self._set_argument(new, arg)
+                    if (
+                        job.open_waits
+                    ):  # The wait is discarded, and so is its wake time.
+                        new.run_at = min(self.now, job.run_at)
                 if job.task == "derived":
                     _update_derived_keys(new, job.arg)
                 if job.share == fill_placeholder(DERIVED_SHARE_KEY, job.arg):
@@ -866,6 +883,9 @@ class Model:
 
         selected = self._cancel_expired(self._get_jobs(jobs))
         for job in selected:
+            is_half_done = job.status == "pending" and job.has_records
+            if is_half_done and arg not in (None, job.arg) and keep_steps is None:
+                raise ExpectedError("ValueError")
             run_at = updated_copy(job).run_at
             is_delayed = job.status == "pending" and run_at != job.run_at
             is_too_late = self.now < self._get_start_deadline(job) <= run_at

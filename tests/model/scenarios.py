@@ -500,6 +500,8 @@ def _sleeps():
         "cancel": call("cancel", jobs=[1]),
         "force_release": call("force_release", jobs=[1]),
         "new_arg": call("change", jobs=[1], arg=7),
+        "keep_steps": call("change", jobs=[1], arg=7, keep_steps=True),
+        "start_over": call("change", jobs=[1], arg=7, keep_steps=False),
         "replace": _duplicate(8, "replace"),
         "rerun": _duplicate(8, "rerun"),
         "supersedes": _superseding_dispatch(8),

@@ -108,6 +108,15 @@ RETRY = Action(
         ),
     },
 )
+# The command lists the succeeded jobs apart from the others that retry() omits.
+RETRY_REPORT = RETRY._replace(
+    messages_by_field={
+        **RETRY.messages_by_field,
+        "succeeded": ResultMessages(
+            "they have succeeded; to repeat all their work, pass --no-keep-steps"
+        ),
+    }
+)
 RESUME = Action(
     gettext_noop("Resume workflow"),
     "resume",

@@ -36,6 +36,7 @@ from django_leasequeue.jobs.rows.batching import (
 )
 from django_leasequeue.jobs.workflows import dependencies, followers
 from django_leasequeue.states import Blocked, Status
+from django_leasequeue.tasks.job_spec import DedupKey
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Dependency, Job
@@ -133,6 +134,8 @@ class Workflow:
         self.jobs: dict[int, WorkflowJob] = {}
         self.selected_ids: set[int] = set()
         self.is_truncated = False
+        # The jobs from which a retry must not take a dedup id. See find_outdated_jobs().
+        self.holders: dict[DedupKey, int] = {}
         # Maps a job or a group to the followers that can only start if it succeeds.
         self._strict_followers: defaultdict[DependencyNode, set[int]] = defaultdict(set)
         self._limit, self._row_count, self._query_count = limit, 0, 0
@@ -288,7 +291,7 @@ class Workflow:
         waiting = self.get_ids_in_state(State.AWAITS_PREDECESSORS)
         if only is not None:
             candidates.intersection_update(only)
-        outdated = find_outdated_jobs(self.rows, candidates)
+        outdated = find_outdated_jobs(self.rows, candidates, self.holders)
         candidates -= outdated
         staying = self.get_ids_in_state(*_UNSUCCESSFUL_STATES) - candidates - retried
         undecided = candidates | waiting

@@ -327,7 +327,7 @@ def test_manual_retry_waits_for_its_turn():
     [claimed] = claim()
     assert claimed.id == second.pk
     first.refresh_from_db()
-    first.retry()
+    first.retry(keep_steps=False)
     assert claim() == []
     assert blocked_values(first) == [1]
     settle(claimed)

@@ -136,7 +136,10 @@ WAYS_TO_REQUEUE = {
     "death": lambda job: Job.objects.release(job.token, death="killed"),
     "lease": lambda job: expire_leases(jobs_with_ids([job.id])),
     "forced": lambda job: jobs_with_ids([job.id]).force_release(),
-    "manual retry": lambda job: (settle(job), jobs_with_ids([job.id]).retry()),
+    "manual retry": lambda job: (
+        settle(job),
+        jobs_with_ids([job.id]).retry(keep_steps=False),
+    ),
 }
 
 

@@ -74,7 +74,7 @@ def test_none_is_a_result_like_any_other(task, ended, django_assert_num_queries)
 
 
 def test_loss_in_an_earlier_round_does_not_count(job):
-    job.retry()
+    job.retry(keep_steps=False)
     assert job.result is None
     Job.objects.all().change(args=[False])
     run_jobs()

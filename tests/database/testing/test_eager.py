@@ -340,7 +340,7 @@ def test_assert_idempotent_runs_the_job_itself():
 
 def test_run_jobs_reports_the_jobs_that_its_tasks_dispatch():
     job, _ = tasks.dispatch_more.dispatch(1)
-    job.retry()
+    job.retry(keep_steps=False)
     assert [run.job.args for run in run_jobs()] == [[1], [0]]
 
 

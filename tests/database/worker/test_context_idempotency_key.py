@@ -42,7 +42,7 @@ def test_key_differs_per_job_and_per_round():
     Job.objects.dispatch_many([add.spec(1, 2), add.spec(1, 2)])
     jobs = claim()
     Job.objects.settle([(job, Succeeded()) for job in jobs])
-    Job.objects.filter(pk=jobs[0].id).retry()
+    Job.objects.filter(pk=jobs[0].id).retry(keep_steps=False)
     assert len({next_key(), *[job.idempotency_key for job in jobs]}) == 3
 
 

@@ -50,7 +50,7 @@ def test_the_key_lasts_until_the_job_starts_over(manual):
         run_jobs(through=60, raises=False)
     job.retry()
     run_jobs(through=60)
-    job.retry()
+    job.retry(keep_steps=False)
     run_jobs()
     first, *repeats, retried = [call.args[0] for call in charge.call_args_list]
     assert repeats == [first] * 4

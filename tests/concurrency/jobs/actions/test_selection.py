@@ -4,10 +4,13 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from django_leasequeue.jobs.actions import retry
+from django_leasequeue.jobs.actions.change import ChangeRequest
 from django_leasequeue.jobs.actions.selection import JobSelection
 from django_leasequeue.jobs.rows import batching
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
+from tests.admin.pages import create_step
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused
@@ -62,7 +65,8 @@ def test_force_release_skips_job_no_longer_matching():
 
 
 @pytest.mark.parametrize("released_dedup_id", [None, "k"])
-def test_retry_skips_job_no_longer_matching(released_dedup_id):
+@pytest.mark.parametrize("field", ["status", "pk", "queue"])
+def test_retry_omits_job_that_succeeds_after_its_selection(field, released_dedup_id):
     job = JobFactory(failed=True, released_dedup_id=released_dedup_id)
 
     def succeed():
@@ -70,9 +74,66 @@ def test_retry_skips_job_no_longer_matching(released_dedup_id):
         Job.objects.settle([(*claim(), Succeeded("7"))])
         Job.objects.update(dedup_id=None, released_dedup_id=released_dedup_id)
 
-    assert run_with_rival(Job.objects.filter(status="failed").retry, succeed).busy == {
-        job.pk
-    }
+    selected = Job.objects.filter(**{field: getattr(job, field)})
+    result = run_with_rival(lambda: selected.retry(outdated=True), succeed)
+    assert (result.omitted, result.busy) == ({job.pk}, set())
+
+
+def retry_and_succeed(job):
+    job.retry()
+    Job.objects.settle([(*claim(), Succeeded("7"))])
+
+
+def test_resume_skips_job_that_succeeds_after_its_plan():
+    job = JobFactory(failed=True)
+    result = run_with_rival(Job.objects.all().resume, lambda: retry_and_succeed(job))
+    assert not any(result)
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
+def test_retry_skips_success_that_the_callers_snapshot_hides():
+    job = JobFactory(failed=True)
+    session = (
+        {"innodb_snapshot_isolation": "OFF"} if connection.mysql_is_mariadb else {}
+    )
+    with caller(isolation="REPEATABLE READ", **session) as view:
+        view.begin()
+        view.do(Job.objects.count)
+        retry_and_succeed(job)
+        assert not view.do(Job.objects.filter(pk=job.pk).retry).retried
+        view.commit()
+    assert row(job)["status"] == "succeeded"
+
+
+@pytest.mark.parametrize("method", ["retry", "resume"])
+def test_job_is_not_retried_if_its_successor_succeeds_after_the_check(method):
+    old = JobFactory(failed=True, released_dedup_id="k", args=[10, 0])
+    new = add.using(dedup="k").dispatch(12, 0).job
+    with (
+        paused(retry, "_retry_in_order") as pause,
+        in_thread(getattr(Job.objects.filter(pk=old.pk), method)) as other,
+    ):
+        pause.wait()
+        Job.objects.settle([(*claim(), Succeeded("12"))])
+        pause.resume()
+        assert other.result().conflicts == {old.pk: new.pk}
+
+
+def test_change_is_refused_if_the_job_records_a_step_after_the_validation():
+    job = JobFactory(args=[1, 2])
+    with (
+        paused(ChangeRequest, "validate_against_tasks", after=True) as pause,
+        in_thread(lambda: Job.objects.all().change(args=[3, 4])) as other,
+    ):
+        pause.wait()
+        claim()
+        create_step(job, name="charge")
+        Job.objects.all().force_release()
+        before = row(job)
+        pause.resume()
+        with pytest.raises(ValueError, match="keep_steps"):
+            other.result()
+    assert row(job) == before
 
 
 def test_run_now_skips_job_no_longer_matching():

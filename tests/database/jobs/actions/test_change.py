@@ -2,20 +2,22 @@
 
 import contextlib
 import datetime as dt
+import json
 import traceback
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import DatabaseError, transaction
 from django.test import override_settings
 
-from django_leasequeue import Concurrency, Dedup, dispatched_by
+from django_leasequeue import Concurrency, Dedup, Retry, dispatched_by
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.actions import change
 from django_leasequeue.jobs.rows import batching, events
 from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
 from django_leasequeue.utils.time_formats import format_local_time
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
@@ -307,11 +309,92 @@ def test_new_arguments_start_new_round_if_steps_were_recorded():
     create_step(earlier, name="charge", round=0)
     queryset_for(with_step, without, earlier).change(priority=1)
     assert row(with_step)["round"] == 1
-    queryset_for(with_step, without, earlier).change(args=[3, 4])
+    queryset_for(with_step, without, earlier).change(args=[3, 4], keep_steps=False)
     names = ("round", "attempts", "recoveries", "suspect")
     rows = [row(job) for job in (with_step, without, earlier)]
     found = [tuple(item[name] for name in names) for item in rows]
     assert found == [(2, 0, 0, 0), (1, 1, 1, 1), (1, 1, 1, 1)]
+
+
+@pytest.fixture
+def order():
+    """Yield a job that has paid and awaits a retry, and the (work, key) pairs of its task."""
+    done = []
+
+    def fulfil(context, order_id, address):
+        context.step("pay", done.append, ("pay", context.idempotency_key))
+        done.append((address, context.idempotency_key))
+        if address == "wrong":
+            raise Retry(3600)
+
+    with temporary_task(fulfil, takes_context=True, max_attempts=5) as task:
+        job = task.dispatch(42, "wrong").job
+        run_jobs(raises=False)
+        yield job, done
+
+
+def change_by_command(jobs, kwargs, delay, keep_steps=None):
+    flags = {None: [], True: ["--keep-steps"], False: ["--no-keep-steps"]}[keep_steps]
+    values = f"--kwargs={json.dumps(kwargs)}", f"--delay={delay}"
+    call_command("jobs", "change", *ids(jobs), *values, *flags, "--yes")
+
+
+@pytest.mark.parametrize("keep_steps", [True, False])
+@pytest.mark.parametrize(
+    "change_jobs",
+    [
+        lambda jobs, **values: jobs.change(**values),
+        lambda jobs, **values: async_to_sync(jobs.achange)(**values),
+        change_by_command,
+    ],
+)
+def test_new_arguments_for_a_job_with_steps_need_keep_steps(
+    order, change_jobs, keep_steps
+):
+    job, done = order
+    values, before = {"kwargs": {"address": "right"}, "delay": 0}, table()
+    with pytest.raises(
+        (ValueError, CommandError), match=f"Job {job.pk} has recorded steps"
+    ):
+        change_jobs(queryset_for(job), **values)
+    assert table() == before
+    change_jobs(queryset_for(job), **values, keep_steps=keep_steps)
+    run_jobs()
+    repeated = [] if keep_steps else ["pay"]
+    assert [work for work, _ in done] == ["pay", "wrong", *repeated, "right"]
+
+
+@pytest.mark.parametrize("keep_steps", [None, False])
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"args": [42, "wrong"]},
+        {"kwargs": {"address": "wrong"}},
+        {"args": [42], "kwargs": {"address": "wrong"}},
+        {"args": [], "kwargs": {"address": "wrong", "order_id": 42}},
+    ],
+)
+def test_same_arguments_keep_the_steps_and_the_idempotency_key(
+    order, values, keep_steps
+):
+    job, done = order
+    jobs = queryset_for(job)
+    assert jobs.change(**values, keep_steps=keep_steps).unchanged == {job.pk}
+    assert jobs.change(**values, keep_steps=keep_steps, delay=0).changed == {job.pk}
+    run_jobs(raises=False)
+    assert done == [(work, done[0][1]) for work in ("pay", "wrong", "wrong")]
+
+
+def test_one_job_with_steps_refuses_the_change_of_all(monkeypatch):
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
+    *_, last = (JobFactory(claims=1, args=[1, 2]) for _ in range(5))
+    create_step(last, name="charge")
+    before = table()
+    with pytest.raises(ValueError, match=f"Job {last.pk} has"):
+        Job.objects.all().change(args=[True, 2])
+    with pytest.raises(TypeError, match="keep_steps"):
+        Job.objects.all().change(args=[3, 2], keep_steps="no")
+    assert table() == before
 
 
 def test_change_preserves_after_group():

@@ -48,7 +48,7 @@ def run_jobs_command(*args):
 
 
 def retry_by_command(jobs):
-    run_jobs_command("retry", *(job.pk for job in jobs), "--yes")
+    run_jobs_command("retry", *(job.pk for job in jobs), "--no-keep-steps", "--yes")
 
 
 @pytest.fixture
@@ -70,12 +70,14 @@ def test_followers_wait_for_predecessor_that_takes_back_dedup_id(eager_worker, e
     run_jobs() if end == "succeeded" else jobs[0].cancel()
     dispatch([spec(dedup="a"), spec(dedup="b")])
     run_jobs()
-    assert queryset_for(jobs).retry().retried == {job.pk for job in jobs}
+    assert queryset_for(jobs).retry(keep_steps=False).retried == {
+        job.pk for job in jobs
+    }
     assert states(jobs) == ["pending", *["blocked"] * 4]
 
 
 @pytest.mark.parametrize(
-    "retry", [lambda jobs: queryset_for(jobs).retry(), retry_by_command]
+    "retry", [lambda jobs: queryset_for(jobs).retry(keep_steps=False), retry_by_command]
 )
 def test_follower_waits_for_group_members_in_later_batches(eager_worker, retry):
     first = spec(after=Group("g"))
@@ -93,7 +95,7 @@ def test_followers_are_skipped_if_predecessor_has_dedup_conflict(eager_worker):
     dispatch([spec(dedup="b")])
     run_jobs()
     [holder] = dispatch([spec(dedup="a")])
-    result = queryset_for([*jobs, other]).retry()
+    result = queryset_for([*jobs, other]).retry(keep_steps=False)
     assert result.retried == {other.pk}
     assert result.conflicts == {job.pk: holder.pk for job in jobs}
     with pytest.raises(CommandError, match="5 jobs were not changed"):
@@ -107,7 +109,7 @@ def test_newest_of_two_chains_gets_dedup_ids():
         runs.append(dispatch(chain(spec(dedup="a"), spec(dedup="b"))))
         run_jobs()
     old, new, _ = runs
-    result = queryset_for(old + new).retry()
+    result = queryset_for(old + new).retry(keep_steps=False)
     assert result.retried == {job.pk for job in new}
     assert result.conflicts.keys() == {job.pk for job in old}
 
@@ -268,7 +270,7 @@ def test_retry_follower_before_predecessor_in_one_transaction():
     run_jobs()
     with transaction.atomic():
         for job in reversed(jobs):
-            job.retry()
+            job.retry(keep_steps=False)
     assert states(jobs) == ["pending", "blocked"]
 
 

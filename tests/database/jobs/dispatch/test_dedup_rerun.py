@@ -338,7 +338,7 @@ def test_rerun_after_cancel_request_discards_steps(running, pause):
     [
         lambda: dispatch(5, 6, replace=True),
         lambda: dispatch(5, 6, replace=True, rerun=True),
-        lambda: Job.objects.all().change(args=[5, 6]),
+        lambda: Job.objects.all().change(args=[5, 6], keep_steps=False),
     ],
 )
 def test_new_arguments_override_waiting_rerun(running, restart):

@@ -66,7 +66,7 @@ def test_manual_retry_records_event():
     """Events accumulate oldest first, also for a job that must retake its dedup id."""
     jobs = [JobFactory(failed=True), JobFactory(failed=True, released_dedup_id="k")]
     with dispatched_by("ann"):
-        queryset_for(*jobs).retry()
+        queryset_for(*jobs).retry(outdated=True)
     queryset_for(*jobs).cancel()
     queryset_for(*jobs).retry(keep_steps=False)
     assert get_events(jobs[0]) == [

@@ -176,7 +176,7 @@ def test_new_round_keeps_a_signal_until_a_run_has_received_it():
         job.retry(keep_steps=False)
         assert not job.signal("approval", 2)
         assert outcomes() == ["succeeded"] and job.wait() == 1
-        job.retry()
+        job.retry(keep_steps=False)
         assert outcomes() == ["snoozed"] and job.signal("approval", 3)
         assert outcomes() == ["succeeded"] and job.wait() == 3
 

@@ -107,7 +107,7 @@ def test_member_added_while_others_run_is_waited_for():
 def test_member_retried_before_group_finishes_is_waited_for():
     ended, other = create_member(succeeded=True), create_member()
     job = dispatch_after_group()
-    Job.objects.filter(pk=ended.pk).retry()
+    Job.objects.filter(pk=ended.pk).retry(keep_steps=False)
     Job.objects.filter(pk=other.pk).cancel()
     assert not is_unblocked(job)
 

@@ -76,7 +76,7 @@ def test_result_not_stored_reason_is_from_current_round():
     follower, _ = add.using(after=job, delay=600).dispatch(3, 4)
 
     def read_after(outcome):
-        Job.objects.filter(pk=job.pk).retry()
+        Job.objects.filter(pk=job.pk).retry(keep_steps=False)
         Job.objects.settle([(claim()[0], outcome)])
         try:
             return get_predecessor_results(Job.objects.all(), follower.pk)[0].result

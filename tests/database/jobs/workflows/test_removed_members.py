@@ -71,7 +71,7 @@ def test_succeeded_follower_fails_on_retry_if_member_was_removed(collect, remove
     run_jobs()
     assert job.wait(0) == [100, 20]
     remove(first)
-    job.retry()
+    job.retry(keep_steps=False)
     run_jobs(raises=False)
     assert row(job)["errors"][-1]["exception_class"].endswith("JobGone")
 
@@ -155,6 +155,6 @@ def test_follower_dispatched_by_older_release(collect):
     run_jobs()
     assert job.wait(0) == [100, 20]
     Job.objects.filter(pk=first.pk).delete()
-    job.retry()
+    job.retry(keep_steps=False)
     run_jobs(raises=False)
     assert row(job)["status"] == "failed"

@@ -67,7 +67,7 @@ def test_failed_follower_is_not_retried_with_its_predecessor():
     a, b, c = dispatch(*chain(spec(), spec(), spec()))
     finish("succeeded", a)
     finish("failed", b)
-    a.retry()
+    a.retry(keep_steps=False)
     assert states(a, b, c) == ["pending", "failed", "cancelled"]
 
 

@@ -489,6 +489,7 @@ def test_retry_reports_each_outcome(jobs):
         "omitted": [],
         "locked": [],
         "gone": [],
+        "succeeded": [],
         "left_cancelled": [],
         "cancelled_again": [],
     }
@@ -691,7 +692,8 @@ def test_filters_select_only_applicable_jobs(jobs):
     assert row(fine)["status"] == Status.SUCCEEDED
     output = jobs("cancel", "--task=tests.tasks.add", "--yes")
     assert (output.code, output.lines) == (0, ["Cancelled: 2 jobs."])
-    output = jobs("retry", "--status=succeeded", "--status=cancelled", "--yes")
+    statuses = "--status=succeeded", "--status=cancelled"
+    output = jobs("retry", *statuses, "--no-keep-steps", "--yes")
     assert output.lines == ["Retried: 3 jobs."]
     assert row(waiting)["status"] == Status.PENDING
 

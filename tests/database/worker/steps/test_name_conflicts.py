@@ -37,7 +37,7 @@ def test_step_is_recorded_and_an_early_signal_is_kept(kind):
         with simulate_crash(), require_lease_token():
             assert outcomes() == ["crashed", "succeeded"]
         assert len(calls) == 1
-        job.retry()
+        job.retry(keep_steps=False)
         run_jobs()
         assert job.wait() == 7
 

@@ -232,7 +232,7 @@ def test_job_that_starts_over_is_due_and_sleeps_anew(verb):
     job = tasks.sleep.using(dedup="trial").dispatch().job
     run_jobs()
     if verb == "change":
-        Job.objects.all().change(args=[600])
+        Job.objects.all().change(args=[600], keep_steps=False)
     elif verb == "replace":
         tasks.sleep.using(dedup=Dedup("trial", replace=True)).dispatch(600)
     else:
