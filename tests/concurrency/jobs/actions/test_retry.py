@@ -48,7 +48,7 @@ def create_job_with_released_dedup_id(**fields):
 
 
 def retry(*jobs):
-    result = Job.objects.filter(pk__in=[job.pk for job in jobs]).retry()
+    result = Job.objects.filter(pk__in=[job.pk for job in jobs]).retry(outdated=True)
     return {kind: ids for kind, ids in result._asdict().items() if ids}
 
 
@@ -372,7 +372,9 @@ def test_older_duplicate_stays_failed_if_newest_finishes_meanwhile(
             with contextlib.suppress(CommandError):
                 call_command("jobs", "retry", "--status=failed", "--yes")
         else:
-            assert getattr(Job.objects.all(), way)().conflicts == {old.pk: new.pk}
+            options = {"outdated": True} if newest == "released" else {}
+            result = getattr(Job.objects.all(), way)(**options)
+            assert result.conflicts == {old.pk: new.pk}
 
     step = "_retry_job_without_dedup_id" if newest == "released" else "_retry_batch"
     with paused(retry_module, step, after=True) as pause, in_thread(act) as acting:

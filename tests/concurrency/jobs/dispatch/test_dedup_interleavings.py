@@ -185,7 +185,7 @@ def cancel():
 
 
 def retry():
-    done = Job.objects.filter(status="succeeded").retry()
+    done = Job.objects.filter(status="succeeded").retry(keep_steps=False)
     if done.busy:
         return NOTHING
     results = {**done._asdict(), "conflicts": list(done.conflicts.items())}

@@ -107,7 +107,7 @@ def test_open_signal_does_not_hold_up_other_jobs(job):
         for other in others:
             worker.do(other.signal, "approval")
             assert worker.do(outcomes) == ["succeeded"]
-            other.retry()
+            other.retry(keep_steps=False)
             assert worker.do(outcomes) == ["snoozed"]
 
 

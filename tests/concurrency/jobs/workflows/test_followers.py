@@ -256,7 +256,8 @@ def test_late_check_leaves_follower_of_retried_job_waiting(group, status):
     with run_paused_at(
         followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ):
-        assert Job.objects.finished().retry().retried == {first.pk}
+        result = Job.objects.finished().retry(keep_steps=status == "failed")
+        assert result.retried == {first.pk}
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
     check_followers(first.pk)
@@ -324,7 +325,8 @@ def test_settle_leaves_follower_waiting_that_was_just_retried_with_a_predecessor
     job = dispatch_follower([first, last])
     with settle_paused_before_locking_followers(*claim()):
         job.cancel()
-        Job.objects.filter(pk__in=[first.pk, job.pk]).retry(keep_steps=keep_steps)
+        first.retry(keep_steps=False)
+        job.retry(keep_steps=keep_steps)
     assert ids(claim()) == [first.pk]
 
 
@@ -360,7 +362,11 @@ def test_retry_skips_followers_of_locked_predecessor(group):
     last = dispatch_follower(job)
     Job.objects.all().cancel()
     with locked([first]):
-        assert Job.objects.finished().retry().busy == {first.pk, job.pk, last.pk}
+        assert Job.objects.finished().retry(keep_steps=False).busy == {
+            first.pk,
+            job.pk,
+            last.pk,
+        }
 
 
 # --- A predecessor with a dedup id
