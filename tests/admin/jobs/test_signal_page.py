@@ -61,7 +61,7 @@ def test_signal_needs_the_permission_and_is_sent_once(order_task, client, user):
     assert advance(job, through=15 * DAY).result == Decimal("1.10")
 
     assert "keeps its first value" in send(client, job).text
-    job.retry()
+    job.retry(keep_steps=False)
     assert "restarted after this form was opened" in send(client, advance(job)).text
     assert job.why()[0].kind == "awaits_signal"
 

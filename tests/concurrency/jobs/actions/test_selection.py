@@ -121,9 +121,14 @@ def test_job_is_not_retried_if_its_successor_succeeds_after_the_check(method):
 
 def test_change_is_refused_if_the_job_records_a_step_after_the_validation():
     job = JobFactory(args=[1, 2])
+
+    def change():
+        with pytest.raises(ValueError, match="keep_steps"):
+            Job.objects.all().change(args=[3, 4])
+
     with (
         paused(ChangeRequest, "validate_against_tasks", after=True) as pause,
-        in_thread(lambda: Job.objects.all().change(args=[3, 4])) as other,
+        in_thread(change) as other,
     ):
         pause.wait()
         claim()
@@ -131,8 +136,7 @@ def test_change_is_refused_if_the_job_records_a_step_after_the_validation():
         Job.objects.all().force_release()
         before = row(job)
         pause.resume()
-        with pytest.raises(ValueError, match="keep_steps"):
-            other.result()
+        other.result()
     assert row(job) == before
 
 
