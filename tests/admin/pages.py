@@ -4,6 +4,7 @@ import re
 import sys
 from datetime import UTC, datetime
 
+import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
@@ -11,6 +12,8 @@ from django_leasequeue.admin.job_list import job_search
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import search
 from django_leasequeue.models import Step
+from tests.support import documents
+from tests.support.processes import ROOT
 
 JOBS = "/admin/leasequeue/job/"
 QUEUES = "/admin/leasequeue/queue/"
@@ -36,6 +39,16 @@ def limit_search_to_one_batch(monkeypatch, jobs=2):
     """Make a search time out after one batch of `jobs` jobs."""
     monkeypatch.setattr(search, "SEARCH_BATCH_SIZE", jobs)
     monkeypatch.setattr(job_search, "SEARCH_TIME_LIMIT_SECONDS", 0)
+
+
+def create_trigram_index():
+    """Create the manual's search index on PostgreSQL, or skip the test."""
+    [sql] = documents.blocks("sql", (ROOT / "docs/reference/admin.md").read_text())
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_trgm'")
+        if cursor.fetchone() is None:
+            pytest.skip("this server was built without pg_trgm")
+        cursor.execute(sql.replace("CONCURRENTLY", ""))
 
 
 def create_step(job, **values):

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 from django import forms
 from django.contrib import admin, messages
@@ -111,6 +111,14 @@ class JobCancelForm(forms.Form):
 type ActionForm = JobCancelForm | JobChangeForm
 
 
+class RestOfSelection(NamedTuple):
+    """The part of a large selection that the next confirmation pages will offer."""
+
+    query: str
+    # The comma-separated ids of the jobs that `query` finds, but that the first part had.
+    excluded: str
+
+
 def _make_changelist_action(
     job_action: JobAction,
 ) -> Callable[["JobActionsAdmin", HttpRequest, QuerySet[Job]], HttpResponse | None]:
@@ -203,15 +211,16 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Show the list or run an action. Then offer it for the rest of a large selection."""
-        response = super().changelist_view(request, extra_context)
-        rest = request.POST.get("rest")
-        is_done = "jobs" in request.POST and isinstance(response, HttpResponseRedirect)
-        if not (rest and is_done):
-            return response
+        rest = request.POST.get("rest", "")
+        if not (rest and "skip" in request.POST):
+            response = super().changelist_view(request, extra_context)
+            is_redirect = isinstance(response, HttpResponseRedirect)
+            if not (rest and "jobs" in request.POST and is_redirect):
+                return response
         next_request: Any = copy.copy(request)
         next_request.GET, next_request.POST = QueryDict(rest), request.POST.copy()
-        del next_request.POST["jobs"]
-        next_request.POST.pop("states", None)
+        for name in "jobs", "states":
+            next_request.POST.pop(name, None)
         return super().changelist_view(next_request, extra_context)
 
     def _handle_changelist_action(
@@ -268,10 +277,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _fetch_selected_jobs(
         self, request: HttpRequest, queryset: QuerySet[Job]
-    ) -> tuple[dict[int, Any], str]:
-        """Return the first part of the list's selection by id, and the rest's query string.
+    ) -> tuple[dict[int, Any], RestOfSelection | None]:
+        """Return one part of the list's selection by id, and the rest if more jobs can match.
 
-        The string is empty if no further job can match.
+        The first part has all listed jobs, including those that an index has found beyond
+        the point where the search stopped. A later part leaves out these jobs, and ends
+        where its own search has stopped. So no job is in two parts.
         """
         if request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
             # Fetch the selected jobs by id instead of repeating the text search, which
@@ -282,6 +293,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         columns = (*STATE_COLUMNS, "task", "queue", "current_wait")
         limit = MAX_JOBS_PER_CONFIRMATION
         rows = list(queryset.values_list(*columns, named=True)[: limit + 1])
+        early = changelist.get_ids_found_early() if changelist else set()
         if "jobs" in request.POST:  # The form was invalid, and is shown again.
             rest = request.POST.get("rest", "")
         elif len(rows) > limit:
@@ -291,7 +303,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
             rest = params.urlencode()
         else:
             rest = (changelist and changelist.continue_search_url) or ""
-        return {row.pk: row for row in rows}, rest.removeprefix("?")
+        jobs_by_id = {row.pk: row for row in rows}
+        excluded = request.POST.get("excluded", ",".join(map(str, sorted(early))))
+        if "rest" in request.POST:
+            for pk in early.union(parse_job_ids(excluded, limit) if excluded else ()):
+                jobs_by_id.pop(pk, None)
+        rest = rest.removeprefix("?")
+        return jobs_by_id, RestOfSelection(rest, excluded) if rest else None
 
     # --- Actions on a job's page
 
@@ -403,14 +421,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
         *,
         form: ActionForm | None,
         back_url: str,
-        rest: str = "",
+        rest: RestOfSelection | None = None,
         skipped: Mapping[int, Any] | None = None,
         subtitle: Job | None = None,
         hidden_fields: dict[str, Any] | None = None,
     ) -> TemplateResponse:
         """Render the confirmation page, which shows what the action would do to the jobs.
 
-        `rest` is the query string of the list's jobs that the next page will offer.
         `skipped` describes the effect on each job that is left out despite its status.
         """
         skipped, hidden_fields = skipped or {}, hidden_fields or {}

@@ -187,7 +187,9 @@ class JobChangeList(OnlyListedFieldsChangeList):
         """Return the ids of the jobs that match the filters and the search, in list order."""
         if search_term.strip() and SUBSTRING_VAR not in self.continuation_params:
             scope = job_search.search_exact(rows, search_term, self.id_range)
-            if ids := self._read_ids(rows, scope):
+            ids = self._read_ids(rows, scope)
+            # A search that continues among exact matches must not widen to other jobs.
+            if ids or (self.start_id and scope.candidate_ids):
                 self.search_has_exact_matches = True
                 return ids
         jobs = Job._base_manager.using(rows.db).order_by()
@@ -349,8 +351,17 @@ class JobChangeList(OnlyListedFieldsChangeList):
         if last is None:
             return None
         step = 1 if self.id_range.oldest_first else -1
-        mode = {SUBSTRING_VAR: ""} if SUBSTRING_VAR in self.continuation_params else {}
+        is_substring = self.query.strip() and not self.search_has_exact_matches
+        mode = {SUBSTRING_VAR: ""} if is_substring else {}
         return self.get_query_string({START_ID_VAR: last + step, **mode})
+
+    def get_ids_found_early(self) -> set[int]:
+        """Return the matches from an index that a continued search will reach again."""
+        if not self.matching_ids or (last := self._get_last_covered_job_id()) is None:
+            return set()
+        if self.id_range.oldest_first:
+            return {pk for pk in self.matching_ids if pk > last}
+        return {pk for pk in self.matching_ids if pk < last}
 
     @property
     def substring_search_url(self) -> str | None:

@@ -16,16 +16,15 @@ from django_leasequeue.models import Job
 from tests.admin.action_requests import hidden_fields, request_action
 from tests.admin.pages import (
     JOBS,
+    create_trigram_index,
     get_job_page,
     limit_search_to_one_batch,
     listed_ids,
     page,
     search_results,
 )
-from tests.support import documents
 from tests.support.factories import JobFactory
 from tests.support.job_rows import temporary_task
-from tests.support.processes import ROOT
 from tests.support.typed_values import ID, Color
 from tests.tasks import add
 
@@ -177,12 +176,7 @@ def test_name_and_value_are_also_searched_as_text(admin_client):
 @pytest.mark.server
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_documented_trigram_index_finds_jobs_of_any_age(admin_client, monkeypatch):
-    [sql] = documents.blocks("sql", (ROOT / "docs/reference/admin.md").read_text())
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_trgm'")
-        if cursor.fetchone() is None:
-            pytest.skip("this server was built without pg_trgm")
-        cursor.execute(sql.replace("CONCURRENTLY", ""))
+    create_trigram_index()
     limit_search_to_one_batch(monkeypatch)
     far = JobFactory(args=["needle"], group="shard=1")
     JobFactory.create_batch(3)
