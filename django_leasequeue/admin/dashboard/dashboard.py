@@ -31,6 +31,7 @@ from django_leasequeue.admin.base import (
 from django_leasequeue.admin.dashboard.charts import ChartSpec, build_chart_context
 from django_leasequeue.admin.queues.queue_admin import (
     confirm_and_pause,
+    resume_queue,
     warn_about_global_pause,
 )
 from django_leasequeue.admin.queues.queue_rows import build_queue_rows
@@ -125,13 +126,13 @@ class DashboardAdmin(ReadOnlyAdmin):
             )
         if verb != "resume":
             raise BadRequest("Invalid action.")
-        changed = Queue.objects.resume(name, by=request.user.get_username())
+        changed = resume_queue(self, request, name)
         has_warned = warn_about_global_pause(request)
         if changed:
             self.log_change(request, Queue(name=name), "Resumed.")
             text = _("“%(name)s” was resumed.")
             self.message_user(request, text % {"name": name}, messages.SUCCESS)
-        elif not has_warned:
+        elif changed is not None and not has_warned:
             text = _("“%(name)s” was already in that state; nothing was changed.")
             self.message_user(request, text % {"name": name}, messages.WARNING)
         return None

@@ -1,6 +1,6 @@
 """Format a queue's state and counts, for the dashboard and the pages of queues."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from django.utils.html import escape, format_html
@@ -8,7 +8,7 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 
 from django_leasequeue import db
-from django_leasequeue.admin import display
+from django_leasequeue.admin import display, shown_rows
 from django_leasequeue.admin.base import AdminUrlBuilder
 from django_leasequeue.db import routing
 from django_leasequeue.jobs.timed_workers import get_timed_workers
@@ -75,6 +75,7 @@ def _build_queue_row(
         "paused": queue.paused,
         "state": _render_state(queue, has_timed_worker),
         "pause": describe_pause(queue),
+        "states": format_pause_states([queue]),
         "ready": display.EMPTY_VALUE_DISPLAY
         if queue.ready is None
         else _format_queue_job_count(queue, "ready"),
@@ -126,6 +127,17 @@ def _render_state(queue: QueueFigures, has_timed_worker: bool) -> str:
     # A queue without a worker is a problem only once a job is ready.
     colour = Status.FAILED if queue.ready else Status.PENDING
     return display.render_status_badge(colour, _("no worker"))
+
+
+def get_pause_fingerprint(queue: Queue | QueueFigures) -> str:
+    """Return the fingerprint of a queue's pause, or "" if it is not paused."""
+    rows = [queue] if queue.paused_at else []
+    return shown_rows.get_fingerprint(rows, shown_rows.PAUSE_COLUMNS)
+
+
+def format_pause_states(queues: Iterable[Queue | QueueFigures]) -> str:
+    """Return the field "states" of a form that resumes these queues."""
+    return shown_rows.format_states({q.name: get_pause_fingerprint(q) for q in queues})
 
 
 def describe_pause(queue: Queue | QueueFigures) -> str:

@@ -39,7 +39,7 @@ from django_leasequeue.tasks.queue_selection import get_declared_queues
 from django_leasequeue.utils.validation import check_integer, check_storable_string
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job
+    from django_leasequeue.models import Job, LimitKey
 
 # Seconds for which a row outlasts its pause or override. Until then, the health check
 # can tell why the key's jobs have waited so long.
@@ -197,6 +197,22 @@ def reset(rows: QuerySet[Job], key: object, per: Duration | None, by: str) -> bo
         found = [(name, period) for name, period in found if period == chosen]
     were_reset = [_reset(rows, name, period, by) for name, period in found]
     return any(were_reset)
+
+
+def lock(rows: QuerySet[Job], key: object, per: float | None) -> list[LimitKey]:
+    """Lock and return all rows of the key, inside a write transaction.
+
+    The row for `per` is created if necessary, since a missing row can't be locked.
+    """
+    table, names = limit_keys_queryset(rows), resolve_key(key)
+    (name, task), *_ = names.items()
+    pk = get_waiting_line_id(name, per)
+    ids = {pk, *table.filter(key__in=names).values_list("pk", flat=True)}
+    while True:
+        locked = db.lock_rows(db.filter_by_ids(table, ids))
+        if any(row.pk == pk for row in locked):
+            return locked
+        _create_row(rows, name, per, task)
 
 
 def _reset(rows: QuerySet[Job], key: str, per: float | None, by: str) -> bool:
