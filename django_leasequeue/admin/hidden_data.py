@@ -101,14 +101,17 @@ def _get_schedule_redaction(schedule: Schedule) -> Redaction | None:
 
 
 def get_editable_arguments(schedule: Schedule) -> dict[str, Any]:
-    """Return a schedule's `args` and `kwargs` for its form, with the secrets hidden.
+    """Return a schedule's `args` and `kwargs` for its form, with the secrets hidden."""
+    columns = {"args": schedule.args, "kwargs": schedule.kwargs}
+    redaction = _get_schedule_redaction(schedule)
+    return columns if redaction is None else hide_whole_values(redaction, columns)
+
+
+def hide_whole_values(redaction: Redaction, columns: dict[str, Any]) -> dict[str, Any]:
+    """Return `args` and `kwargs` for a form, with the placeholder for each secret.
 
     A value that is hidden in part is hidden entirely, since an edit would save its mask.
     """
-    columns = {"args": schedule.args, "kwargs": schedule.kwargs}
-    redaction = _get_schedule_redaction(schedule)
-    if redaction is None:
-        return columns
     shown = redaction.redact_columns(columns)
     for name, values in shown.items():
         for key, value in _get_items(values).items():

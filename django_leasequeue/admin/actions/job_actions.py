@@ -22,8 +22,10 @@ from django.db import DatabaseError, Error, connections, router, transaction
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import TemplateResponse
+from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
+from django.views.decorators.debug import sensitive_post_parameters
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.actions.action_descriptions import (
@@ -90,6 +92,9 @@ _UNNAMED_EFFECT = gettext_lazy(
 _OUTDATED_EFFECT = gettext_lazy(
     "not changed: it expired or was replaced by a newer job, so it can only be retried on "
     "its own page"
+)
+_hide_arguments_in_error_reports = method_decorator(
+    sensitive_post_parameters("args", "kwargs")
 )
 
 
@@ -207,6 +212,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """
         Job.objects.using(obj._state.db).filter(pk=obj.pk).remove()
 
+    @_hide_arguments_in_error_reports
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
@@ -345,6 +351,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             and self._has_action_permission(request, job_action)
         ]
 
+    @_hide_arguments_in_error_reports
     def _single_job_action_view(
         self, request: HttpRequest, pk: int, job_action: JobAction
     ) -> HttpResponse:
@@ -487,6 +494,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
         }
         if job_action.retries_jobs and changeable_ids:
             context |= self._describe_retry(request, job_action, changeable_ids)
+        if isinstance(form, JobChangeForm):
+            form.forget_hidden_values()
+            context |= self._describe_steps(request, form.ids_with_steps)
         if job_action.follower_warning:
             context["follower_warning"] = job_action.follower_warning
             statuses = {pk: jobs_by_id[pk].status for pk in changeable_ids}
@@ -514,7 +524,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, job_action: JobAction, ids: list[int]
     ) -> dict[str, Any]:
         """Return the context of job/retry_notices.html for retrying these jobs."""
-        rows, limit = get_job_table(), MAX_ITEMS_IN_SUMMARY
+        rows = get_job_table()
         context: dict[str, Any] = {
             "starts_over": job_action is START_OVER_ACTION,
             # The list skips outdated jobs, so only a job's own page includes one.
@@ -523,14 +533,20 @@ class JobActionsAdmin(ReadOnlyAdmin):
             and dependencies.get_cancelled_dependent_ids(rows, ids, 1),
             "warnings": describe_resume_warnings(rows, ids),
         }
-        if context["starts_over"] and (ids := list_jobs_with_steps(rows, ids)):
-            context["jobs_with_steps"] = summarize_ids(ids)
-            # A step's name may contain the task's data.
-            if self.has_see_arguments_permission(request):
-                context["step_names"] = [
-                    *describe_loops(rows, ids[:limit], limit),
-                    *list_completed_step_names(rows, ids[:limit], limit),
-                ]
+        if context["starts_over"]:
+            context |= self._describe_steps(request, list_jobs_with_steps(rows, ids))
+        return context
+
+    def _describe_steps(self, request: HttpRequest, ids: list[int]) -> dict[str, Any]:
+        """Return the context that names these jobs and their finished steps."""
+        rows, limit = get_job_table(), MAX_ITEMS_IN_SUMMARY
+        context: dict[str, Any] = {"jobs_with_steps": summarize_ids(ids)}
+        # A step's name may contain the task's data.
+        if ids and self.has_see_arguments_permission(request):
+            context["step_names"] = [
+                *describe_loops(rows, ids[:limit], limit),
+                *list_completed_step_names(rows, ids[:limit], limit),
+            ]
         return context
 
     def _run_action(

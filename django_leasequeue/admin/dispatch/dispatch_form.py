@@ -96,8 +96,10 @@ class DispatchForm(forms.Form):
         argument = _Argument(parameter, f"arg-{parameter.name}", {})
         field.label = _STARS.get(parameter.kind, "") + parameter.name
         field.help_text = " ".join(map(str, self._iter_help(argument, field.notation)))
+        # A list of choices or a date picker can't be masked.
         if (
-            field.notation is argument_fields.TEXT
+            isinstance(field.widget, forms.TextInput | forms.Textarea)
+            and "type" not in field.notation.attrs
             and self._redaction is not None
             and self._redaction.always_hides(parameter.name)
         ):

@@ -19,6 +19,7 @@ from django_leasequeue import typed_json
 from django_leasequeue.admin import hidden_data
 from django_leasequeue.admin.actions.change_form import JSONField
 from django_leasequeue.admin.base import discover_tasks
+from django_leasequeue.admin.typed_secrets import forget_typed_secrets
 from django_leasequeue.conf.schedule_times import (
     CRON,
     expand_cron_shortcut,
@@ -135,6 +136,13 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             "ends_at": _("The schedule has no ticks at or after this time."),
             "limit": _("The schedule ends after this many jobs."),
         }
+
+    def full_clean(self) -> None:
+        """Validate the form. If it will be shown again, forget the secrets in it."""
+        super().full_clean()
+        if self.errors:
+            task = self["task"].data if "task" in self.fields else self.instance.task
+            forget_typed_secrets(self, [(task or "").strip()])
 
     def clean_expression(self) -> str:
         """Replace a cron shortcut such as "@daily" with its five fields."""
