@@ -3,6 +3,7 @@
 import pytest
 
 from django_leasequeue.backoff import Fixed
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.admin.action_requests import hidden_fields, log_entries, request_action
@@ -93,6 +94,22 @@ def test_same_values_lose_nothing(admin_client, job, payments, keys, values):
     run()
     assert payments == [7]
     assert keys[0] == keys[1]
+
+
+@pytest.mark.parametrize("action", ["retry", "resume"])
+def test_late_retry_does_not_repeat_a_corrected_job(
+    admin_client, job, payments, action
+):
+    run()
+    Job.objects.update(status="failed", finished_at=DatabaseNow())
+    html = request_action(admin_client, action, job)
+    Job.objects.all().retry()
+    Job.objects.all().change(args=[7, "right"], keep_steps=True)
+    run()
+    # Not even a form without the shown states repeats it.
+    for fields in hidden_fields(html), hidden_fields(html.replace('"states"', '"x"')):
+        admin_client.post(JOBS, fields)
+        assert (row(job)["status"], payments) == ("succeeded", [7])
 
 
 def test_job_without_steps_gets_no_question(admin_client, job):

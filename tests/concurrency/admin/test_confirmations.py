@@ -84,7 +84,8 @@ def retry_and_return(job):
     if job.status in ("pending", "running"):
         ended = {"processing_token": None, "processing_until": None}
         select(job).update(status="failed", finished_at=DatabaseNow(), **ended)
-    assert select(job).retry().retried == {job.pk}
+    keep_steps = job.status != "succeeded"
+    assert select(job).retry(keep_steps=keep_steps).retried == {job.pk}
     select(job).update(**before)
     return row(job)
 
