@@ -3,6 +3,7 @@
 from math import inf
 
 from django_leasequeue import clock
+from django_leasequeue.jobs.leases.claimed_job import ClaimedJob
 
 # A worker claims jobs in advance (prefetches them) only if it expects to start them
 # within this many seconds. This lets fast jobs keep running during database round
@@ -12,13 +13,15 @@ PREFETCH_SECONDS = 0.1
 PREFETCH_GRACE_SECONDS = 1.0
 # Maximum number of prefetched jobs per process. One interpreter runs about 20,000 jobs per second.
 _MAX_PREFETCHED_JOBS = 2000
+# Maximum size of their arguments together, as JSON.
+_MAX_PREFETCHED_BYTES = 16 * 2**20
 # The weight of the latest run in the moving averages of job duration and throughput.
 # About ten fast runs offset one slow run.
 _MOVING_AVERAGE_WEIGHT = 0.2
 
 
 class PrefetchEstimator:
-    """Uses recent job durations to estimate how many jobs to claim in advance.
+    """Uses recent jobs' durations and sizes to estimate how many jobs to claim in advance.
 
     It may be used from any thread without a lock, because a lost update is harmless.
     """
@@ -29,6 +32,15 @@ class PrefetchEstimator:
         # nothing is prefetched before the first measurement.
         self._mean_run_seconds = self._mean_seconds_between_runs = inf
         self._last_run_ended_at = 0.0
+        self._bytes_per_job = 1.0
+
+    def record_claim(self, jobs: list[ClaimedJob]) -> None:
+        """Update the expected size of a job's arguments."""
+        if jobs:
+            size = sum([len(job.args) + len(job.kwargs) for job in jobs]) / len(jobs)
+            # Large jobs count at once, and are forgotten slowly.
+            average = _update_moving_average(self._bytes_per_job, size)
+            self._bytes_per_job = max(size, average, 1.0)
 
     def record_run(self, started_at: float) -> None:
         """Update the averages with a run that began at `started_at` and has just ended."""
@@ -51,8 +63,9 @@ class PrefetchEstimator:
         """
         if self._mean_run_seconds > PREFETCH_SECONDS:
             return 0
-        if self._mean_seconds_between_runs * _MAX_PREFETCHED_JOBS < PREFETCH_SECONDS:
-            return int(usable_fraction * _MAX_PREFETCHED_JOBS)
+        limit = min(_MAX_PREFETCHED_JOBS, _MAX_PREFETCHED_BYTES / self._bytes_per_job)
+        if self._mean_seconds_between_runs * limit < PREFETCH_SECONDS:
+            return int(usable_fraction * limit)
         return int(usable_fraction * PREFETCH_SECONDS / self._mean_seconds_between_runs)
 
 

@@ -1,5 +1,7 @@
 """Tests for how many jobs a child claims in advance, before a thread is free for them."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from django_leasequeue import clock
@@ -62,3 +64,17 @@ def test_idle_time_does_not_count_as_run_time(forecast_after):
     forecast._last_run_ended_at -= 3600
     forecast_after(*[0.001] * 3, forecast=forecast)
     assert forecast.get_prefetch_count() >= 90
+
+
+def test_large_jobs_limit_the_number_claimed_ahead(forecast_after):
+    forecast = forecast_after(1e-6)
+    small = SimpleNamespace(args="[1]", kwargs="{}")
+    forecast.record_claim([small])
+    forecast.record_claim([SimpleNamespace(args="x" * 200_000, kwargs="x" * 100_000)])
+    forecast.record_claim([])
+    assert forecast.get_prefetch_count() == 55
+    forecast.record_claim([small])
+    assert forecast.get_prefetch_count() < 100
+    for _ in range(20):
+        forecast.record_claim([small])
+    assert forecast.get_prefetch_count() == 2000
