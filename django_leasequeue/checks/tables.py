@@ -36,6 +36,7 @@ from django_leasequeue.tasks.values.arguments import (
     dump_typed_arguments,
     rebuild_arguments,
 )
+from django_leasequeue.tasks.values.names import check_parameters
 from django_leasequeue.worker.connections.database_outage import (
     get_unapplied_migrations,
 )
@@ -203,6 +204,7 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
             try:
                 options = registry.get(task)
                 options.bind(args, kwargs)
+                check_parameters(options, args, context)
                 rebuilt = rebuild_arguments(options, args, kwargs, context)
                 # The parameter of a row may have been that of its id.
                 if options.takes_rows:

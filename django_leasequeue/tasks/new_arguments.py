@@ -14,11 +14,11 @@ from django_leasequeue.tasks.job_spec import (
     PreparedJob,
     as_dict,
     as_list,
-    hide_moved_arguments,
+    hide_renamed_arguments,
 )
 from django_leasequeue.tasks.manual import ManualTask
 from django_leasequeue.tasks.refusals import ErrorRedactor
-from django_leasequeue.tasks.values.names import apply_names
+from django_leasequeue.tasks.values.names import apply_names, check_parameters
 from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
 from django_leasequeue.utils.user_code import get_positional_parameter_names
 
@@ -58,13 +58,15 @@ class NewArguments:
         args, kwargs = self.args or [], self.kwargs or {}
         if self.replace_all:
             names = None
-        elif args or kwargs:
-            args, kwargs = self._merge(ManualTask(task), stored, names)
         else:
-            args, kwargs = apply_names(task, stored.args, stored.kwargs, names)
+            check_parameters(task, stored.args, names)
+            if args or kwargs:
+                args, kwargs = self._merge(ManualTask(task), stored, names)
+            else:
+                args, kwargs = apply_names(task, stored.args, stored.kwargs, names)
         prepared = ErrorRedactor(task, args, kwargs, names).call(prepare, args, kwargs)
         if names and len(self.args or ()) < len(stored.args):
-            hide_moved_arguments(prepared, args[: len(stored.args)], names)
+            hide_renamed_arguments(prepared, args[: len(stored.args)], names)
         return prepared
 
     def _merge(

@@ -96,16 +96,28 @@ def test_appended_parameter_hides_nothing_else(admin_client):
             assert SECRET not in text and "annabel" in text
 
 
-def test_worker_removes_a_moved_argument_from_its_error(db, caplog):
+def test_worker_removes_a_renamed_argument_from_its_error(db, caplog):
     with declare_task() as task:
         job = task.using(max_attempts=1).dispatch("ann", SECRET).job
-    with temporary_task(
-        lambda user, port=21, token=None: int(port), name="sign_in", redact="token"
-    ):
+    with temporary_task(lambda user, port: int(port), name="sign_in", redact="user"):
         run_jobs(raises=False)
     job.refresh_from_db()
     assert "invalid literal" in job.errors[0]["message"]
     assert SECRET not in str(job.errors) + caplog.text
+
+
+@pytest.mark.parametrize("key", [f"  {SECRET}\n", SECRET * 40], ids=["blanks", "long"])
+def test_part_of_a_hidden_value_shows_nowhere(admin_client, caplog, key):
+    with temporary_task(
+        lambda key: int(key.strip()), name="parse", redact="key", max_attempts=1
+    ) as task:
+        job = task.dispatch(key).job
+        run_jobs(raises=False)
+        job.refresh_from_db()
+        for text in (*get_reports(admin_client, job), str(job.errors), caplog.text):
+            assert "invalid literal" in text and SECRET not in text
+        found = admin_client.get(JOBS, {"q": SECRET}).context["cl"].result_list
+        assert not found
 
 
 def test_hidden_word_leaves_the_code_in_a_traceback_alone(admin_client):

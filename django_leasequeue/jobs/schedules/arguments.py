@@ -4,7 +4,7 @@ A schedule stores the names of its enum members and named tuples' fields, as a j
 tasks/values/names.py). They are in `Schedule.former`, because processes of 0.7.0 ignore an
 unknown entry there, but refuse to fire a schedule with an unknown option.
 
-If the task has `redact`, the entry also has the parameters that `args` stand for.
+The entry also has the parameters that `args` stand for.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from django_leasequeue.tasks.refusals import ErrorRedactor
 from django_leasequeue.tasks.values.names import (
     PARAMETERS_KEY,
     apply_names,
+    check_parameters,
     record_names,
 )
 
@@ -43,8 +44,7 @@ def _is_outdated(names: dict[str, Any], schedule: Schedule) -> bool:
     A renamed parameter doesn't store a declared schedule again, and 0.6.0 stores no names.
     """
     task = registry.find(schedule.task)
-    redaction = task and task.redaction
-    if not (task and redaction and redaction.get_moved_arguments(schedule.args, names)):
+    if not task or names.get(PARAMETERS_KEY) in (None, task.recorded_parameters):
         return False
     rules = (rule for rule in task.schedule if rule.name == schedule.name)
     return any(rule.columns(task.name)["args"] == schedule.args for rule in rules)
@@ -62,12 +62,15 @@ def get_arguments(
     """Return a schedule's args and kwargs, renumbered and reordered for the running code.
 
     `args`, `kwargs` and `task` replace the schedule's own. Raise TypeError if an argument
-    that isn't replaced has an enum member or a field that no longer exists.
+    that isn't replaced has an enum member or a field that no longer exists, or would go to
+    another parameter.
     """
     own_args = schedule.args if args is None else []
     own_kwargs = schedule.kwargs if kwargs is None else {}
     names = get_names(schedule)
     if names and (found := registry.find(task or schedule.task)):
+        if found is registry.find(schedule.task):
+            check_parameters(found, own_args, names)
         own_args, own_kwargs = apply_names(found, own_args, own_kwargs, names)
     return own_args if args is None else args, own_kwargs if kwargs is None else kwargs
 
@@ -90,8 +93,8 @@ def add_names(
     # Each deploy that renumbers the arguments of a declared schedule stores it again.
     if task and not is_declared:
         names = record_names(task, args, kwargs)
-    if task and task.redaction:
-        names = task.redaction.record_parameters(names)
+    if task and task.recorded_parameters is not None and (args or task.redaction):
+        names = {**(names or {}), PARAMETERS_KEY: task.recorded_parameters}
         if "args" not in columns and task is registry.find(schedule.task):
             stored = get_names(schedule)
             names[PARAMETERS_KEY] = stored.get(PARAMETERS_KEY, names[PARAMETERS_KEY])

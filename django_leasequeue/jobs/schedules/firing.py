@@ -32,7 +32,7 @@ from django_leasequeue.tasks.job_spec import (
     DedupKey,
     JobSpec,
     PreparedJob,
-    hide_moved_arguments,
+    hide_renamed_arguments,
     prepare_job,
 )
 from django_leasequeue.tasks.new_arguments import NewArguments
@@ -540,7 +540,7 @@ def prepare_scheduled_job(
     spec = JobSpec(schedule.task, args, kwargs, meta=meta, dedup=dedup, **options)
     prepared = prepare_job(spec)
     if tick is not None and (names := get_names(schedule)):
-        hide_moved_arguments(prepared, schedule.args, names)
+        hide_renamed_arguments(prepared, schedule.args, names)
     skips_overlap = prepared.dedup is None and schedule.overlap == OVERLAP_SKIP
     if skips_overlap:
         prepared.dedup = Dedup(_get_overlap_dedup_id(schedule))

@@ -9,12 +9,14 @@ import html
 import inspect
 import json
 from base64 import b64encode, urlsafe_b64encode
+from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import date, time
 from enum import Enum
-from functools import cached_property
-from itertools import zip_longest
+from functools import cache, cached_property
+from itertools import takewhile, zip_longest
+from operator import eq
 from typing import Any
 from urllib.parse import quote
 from uuid import UUID
@@ -43,6 +45,9 @@ REDACT_RESULT_KEY = "return"
 # The minimum length of a sensitive value that is removed from error messages. Shorter
 # values would match unrelated text.
 MIN_SECRET_LENGTH = 4
+# The minimum length of a value's beginning that is removed too. Messages often shorten a
+# long value, as those of int() and Pydantic do.
+MIN_PREFIX_LENGTH = 20
 # The minimum length of a sensitive value that a key is refused for. A password such as
 # "user" must not make a dispatch fail.
 _MIN_LENGTH_IN_KEY = 12
@@ -112,43 +117,87 @@ def _invalid_redact_message(task: str, value: Any) -> str:
     )
 
 
+class _Repr(str):
+    """The repr() of a hidden value. Its beginning may be only the name of its class."""
+
+    __slots__ = ()
+
+
 class Secrets:
     """The strings to remove from a job's messages. Any thread may use this object."""
 
     def __init__(self) -> None:
         # A string's encodings take up to fifty times its memory. So the string waits here,
-        # under its length, until a message is long enough to contain it.
-        self._unencoded: dict[int, set[str]] = {}
+        # with the length of a message that could quote more of it than has been encoded.
+        self._unencoded: dict[str, int] = {}
         self._forms: set[str] = set()
         self._lengths_by_prefix: dict[str, set[int]] = {}
+        # The forms of which a prefix is removed too, by their shortest such prefix.
+        self._long_forms: dict[str, set[str]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._unencoded)
+        return bool(self._unencoded or self._forms)
 
     def add(self, value: Any, shown: Any) -> None:
         """Add the parts of a value that `shown`, its redacted form, leaves out."""
         # Don't compare with !=, which raises for Decimal("sNaN").
         if shown is not value:
             for text in set(_iter_string_forms(value)) - set(_iter_string_forms(shown)):
-                self._unencoded.setdefault(len(text), set()).add(text)
+                self._unencoded.setdefault(text, min(len(text), MIN_PREFIX_LENGTH))
 
     def remove_from(self, text: str) -> str:
         """Return the text with each secret replaced by the placeholder."""
-        for length, waiting in self._unencoded.copy().items():
-            for secret in waiting.copy() if length <= len(text) else ():
-                for form in _iter_encodings(secret):
-                    self._forms.add(form)
-                    prefix = form[:MIN_SECRET_LENGTH]
-                    self._lengths_by_prefix.setdefault(prefix, set()).add(len(form))
-                # Discard the secret last, so that another thread can't miss it.
-                waiting.discard(secret)
+        for secret, length in self._unencoded.copy().items():
+            if length <= len(text):
+                # Encode more than this text needs, since the next one may be longer.
+                self._encode(secret, 2 * len(text))
         parts, done = [], 0
-        for start, end in self._find(text) if self._forms else ():
+        found = [*self._find(text), *self._find_prefixes(text)] if self._forms else []
+        for start, end in sorted(found):
             # Secrets that overlap share a placeholder.
             if start >= done:
                 parts += [text[done:start], REDACTED_PLACEHOLDER]
             done = max(done, end)
         return "".join([*parts, text[done:]])
+
+    def _encode(self, secret: str, length: int) -> None:
+        """Add the encodings of a secret's first characters, and let the rest wait."""
+        for form in _iter_encodings(secret[:length]):
+            self._forms.add(form)
+            prefix = form[:MIN_SECRET_LENGTH]
+            self._lengths_by_prefix.setdefault(prefix, set()).add(len(form))
+            if len(form) > MIN_PREFIX_LENGTH and type(secret) is not _Repr:
+                self._long_forms.setdefault(form[:MIN_PREFIX_LENGTH], set()).add(form)
+        # This comes last, so that another thread can't miss the secret.
+        if len(secret) > length:
+            self._unencoded[secret] = length
+        else:
+            self._unencoded.pop(secret, None)
+
+    def _find_prefixes(self, text: str) -> Iterator[tuple[int, int]]:
+        """Yield the start and end of each long prefix of a secret."""
+
+        @cache
+        def sort_forms(prefix: str) -> tuple[list[str], int]:
+            forms = sorted(self._long_forms[prefix].copy())
+            return forms, max(map(len, forms))
+
+        start = 0
+        while self._long_forms and start < len(text):
+            prefix = text[start : start + MIN_PREFIX_LENGTH]
+            if self._long_forms.get(prefix):
+                forms, longest = sort_forms(prefix)
+                rest = text[start : start + longest]
+                # The forms that have the most in common with a text are sorted next to it.
+                index = bisect(forms, rest)
+                length = max(
+                    sum(takewhile(bool, map(eq, form, rest, strict=False)))
+                    for form in forms[max(index - 1, 0) : index + 1]
+                )
+                yield start, start + length
+                # A repetitive text would otherwise take quadratic time.
+                start += length - MIN_PREFIX_LENGTH
+            start += 1
 
     def _find(self, text: str) -> Iterator[tuple[int, int]]:
         """Yield the start and end of each secret. The text is read once for all of them."""
@@ -184,11 +233,6 @@ class Redaction:
         self._parameter_names_by_kind = {
             parameter.kind: parameter.name for parameter in parameters
         }
-
-    def record_parameters(self, trace_context: Any) -> Any:
-        """Return a new job's trace context, with the parameters that its `args` stand for."""
-        names = self._positional_parameter_names
-        return {**(trace_context or {}), PARAMETERS_KEY: names}
 
     def for_arguments(
         self, args: Any, kwargs: Any, trace_context: Any = None
@@ -522,9 +566,9 @@ def _iter_string_forms(value: Any, with_keys: bool = True) -> Iterator[str]:
         yield from _iter_string_forms(inner, with_keys)
         return
     if isinstance(value, Enum):
-        yield from (repr(value), *_iter_string_forms(value.name))
+        yield from (_Repr(repr(value)), *_iter_string_forms(value.name))
     elif isinstance(value, typed_json.SCALAR_CLASSES):
-        yield repr(value)
+        yield _Repr(repr(value))
         if isinstance(value, UUID):
             yield value.hex  # Databases without a UUID type quote this form.
         elif isinstance(value, date | time):
@@ -540,8 +584,9 @@ def _iter_string_forms(value: Any, with_keys: bool = True) -> Iterator[str]:
             yield from _iter_string_forms(item, with_keys)
         return
     text = "" if value is None or isinstance(value, bool) else str(value)
-    if len(text) >= MIN_SECRET_LENGTH:
-        yield text
+    for form in {text, text.strip()}:
+        if len(form) >= MIN_SECRET_LENGTH:
+            yield form
 
 
 def _iter_encodings(text: str) -> Iterator[str]:

@@ -189,7 +189,7 @@ def test_no_spans_when_tracing_is_disabled(spans, settings):
     tasks.add.dispatch(1, 2)
     drain()
     assert not spans()
-    assert Job.objects.get().trace_context is None
+    assert "headers" not in Job.objects.get().trace_context
 
 
 def test_tracing_without_opentelemetry_is_a_settings_error(settings, monkeypatch):

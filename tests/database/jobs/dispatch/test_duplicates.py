@@ -337,7 +337,7 @@ DEFAULTS = {
     "expires_at": None,
     "run_started_at": None,
     "run_seconds": None,
-    "trace_context": None,
+    "trace_context": {"parameters": ["a", "b"]},
     "superseded_by": None,
     "limits": None,
     "unblocked_at": None,

@@ -1,5 +1,6 @@
 """Tests for the limits on the jobs, bytes and links of one dispatch."""
 
+import tracemalloc
 from itertools import count
 
 import pytest
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.django_db
 def low_limits(settings):
     settings.LEASEQUEUE = {
         "MAX_DISPATCH_JOBS": 20,
-        "MAX_DISPATCH_BYTES": 5_000,
+        "MAX_DISPATCH_BYTES": 40_000,
         "MAX_DISPATCH_LINKS": 9,
     }
 
@@ -37,7 +38,7 @@ def endless(make_spec):
     [
         (lambda n: add.spec(n, 1), "JOBS"),
         (lambda n: add.using(dedup=str(n)).spec(n, 1), "JOBS"),
-        (lambda n: add.spec("a" * 1_000, 1), "BYTES"),
+        (lambda n: add.spec("a" * 2_000, 1), "BYTES"),
         (lambda n: add.using(meta={"a": "a" * 1_000}).spec(n, 1), "BYTES"),
         (lambda n: add.using(after=[1, 2, 3]).spec(n, 1), "LINKS"),
     ],
@@ -51,6 +52,29 @@ def test_endless_generator_is_refused(make_spec, setting, is_async):
     with pytest.raises(ValueError, match=rf"LEASEQUEUE\['MAX_DISPATCH_{setting}'\]"):
         dispatch_many(endless(make_spec))
     assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize(
+    "make_spec",
+    [
+        lambda n: add.spec([{"id": n, "count": 2} for _ in range(100)], 1),
+        lambda n: add.spec([*range(1_000, 1_500)], 1),
+        lambda n: add.spec(f"{n:2000}", 1),
+        lambda n: add.using(dedup=f"order:{n}").spec(n, 1),
+        lambda n: add.using(meta={"a": [{"id": n} for _ in range(50)]}).spec(n, 1),
+    ],
+    ids=["dicts", "numbers", "text", "dedup", "meta"],
+)
+def test_limit_of_bytes_is_close_to_the_memory_taken(make_spec, settings):
+    settings.LEASEQUEUE = {"MAX_DISPATCH_BYTES": (limit := 1_000_000)}
+    Job.objects.dispatch_many([make_spec(0)])  # This imports modules.
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="MAX_DISPATCH_BYTES"):
+            Job.objects.dispatch_many(map(make_spec, count()))
+        assert limit / 2 < tracemalloc.get_traced_memory()[1] < limit * 1.5
+    finally:
+        tracemalloc.stop()
 
 
 def test_limit_of_jobs_is_inclusive():

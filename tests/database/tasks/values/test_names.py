@@ -92,7 +92,7 @@ def test_classes_with_the_same_name_are_not_confused():
 
 def test_member_that_is_a_string_needs_no_name():
     with deploy(Color) as task:
-        assert row(task.dispatch(Color.RED).job)["trace_context"] is None
+        assert "names" not in row(task.dispatch(Color.RED).job)["trace_context"]
 
 
 @pytest.mark.server

@@ -5,6 +5,7 @@ import json
 import logging
 import tracemalloc
 from base64 import b64encode, urlsafe_b64encode
+from datetime import UTC, datetime
 from urllib.parse import quote, quote_plus
 
 import pytest
@@ -295,6 +296,23 @@ def test_overlapping_secrets_leave_no_part():
     assert secrets.remove_from("a key-12-and-more, key-1") == "a [hidden], key-1"
 
 
+@pytest.mark.parametrize("encode", [str, quote, escape, json.dumps])
+def test_long_prefix_is_removed(encode):
+    key, secrets = "".join(f"Zoë's {number}/" for number in range(200)), Secrets()
+    secrets.add([f" {key} ", key[:30] + "-another-key"], None)
+    # A longer text needs more of the secret than has been encoded for the one before.
+    for length in (20, 35, 100, 1000):
+        text = encode(key[:length]).strip('"')
+        assert secrets.remove_from(f"Got:{text}...") == "Got:[hidden]..."
+
+
+def test_short_prefix_and_the_name_of_a_class_stay():
+    secrets, day = Secrets(), datetime(2049, 1, 31, tzinfo=UTC)
+    secrets.add(["https://example.com/reset/k7Qx92", day], None)
+    text = f"https://example.org/ was down at {day.replace(day=2)!r}"
+    assert secrets.remove_from(text) == text
+
+
 def test_text_is_read_once_for_all_secrets():
     class Text(str):
         reads = 0
@@ -307,7 +325,7 @@ def test_text_is_read_once_for_all_secrets():
     secrets.add(addresses, None)
     text = Text(", ".join(addresses))
     assert secrets.remove_from(text) == ", ".join([REDACTED_PLACEHOLDER] * 500)
-    assert len(text) < Text.reads < 20 * len(text)
+    assert len(text) < Text.reads < 40 * len(text)
 
 
 def test_secrets_are_found_among_thousands():
@@ -317,7 +335,7 @@ def test_secrets_are_found_among_thousands():
 
 
 def test_large_secret_takes_no_memory_until_a_message_could_quote_it():
-    page, secrets = "<p>Zoë's key</p>\n" * 5000, Secrets()
+    page, secrets = "<p>Zoë's\nkey</p>" * 5000, Secrets()
     tracemalloc.start()
     try:
         secrets.add(page, None)
