@@ -176,6 +176,8 @@ class Job:
     even_if_failed: bool = False
     # The group label of each job that was deleted from a group in `after`.
     removed_members: list = field(default_factory=list)
+    # The groups with a member that was a duplicate of this job.
+    skipped_in: set = field(default_factory=set)
     awaits_jobs: bool = False
     cancelled_for_predecessor: bool = False
     after_group: str | None = None  # Only while the job is waiting for the group.
@@ -323,6 +325,14 @@ class Model:
                     duplicates.append((copy(self.jobs[name]), self._new_job(**spec)))
             awaited = _get_awaited([*saved_jobs.values(), *batch])
             for holder, duplicate in duplicates:
+                if (group := duplicate.group) not in (None, holder.group):
+                    self.jobs[holder.name].skipped_in.add(group)
+                    for job in self.jobs.values():
+                        if job.awaits_jobs and group in job.after:
+                            self._follow_holders(job, [self.jobs[holder.name]])
+            for name in self.jobs.keys() - saved_jobs.keys():
+                self._follow_holders(self.jobs[name], self.jobs.values())
+            for holder, duplicate in duplicates:
                 self._check_workflow(holder, duplicate, awaited)
         except ExpectedError:
             self.jobs = saved_jobs
@@ -334,13 +344,17 @@ class Model:
         if holder.status not in UNFINISHED_STATUSES:
             return
         jobs = self.jobs.values()
-        busy_groups = {job.group for job in jobs if job.status in UNFINISHED_STATUSES}
+        unfinished = [job for job in jobs if job.status in UNFINISHED_STATUSES]
+        busy_groups = {job.group for job in unfinished}.union(
+            *(job.skipped_in for job in unfinished if job.name != holder.name)
+        )
+        is_waiting = holder.awaits_jobs or holder.after_group
         not_awaited = {duplicate.after_group} - {None, holder.after_group}
         if not holder.awaits_jobs:
             not_awaited.update(duplicate.after)
         if (
-            duplicate.group in awaited - {holder.group}
-            or not {*duplicate.after} <= {*holder.after}
+            (is_waiting and duplicate.group in awaited - {holder.group})
+            or not {*duplicate.after} <= {*self.jobs[holder.name].after}
             or not_awaited & busy_groups
         ):
             raise ExpectedError("DedupConflict")
@@ -1796,21 +1810,38 @@ class Model:
             members = [
                 member
                 for member in self.jobs.values()
-                if member.group == job.after_group
+                if job.after_group in (member.group, *member.skipped_in)
             ]
             if not any(member.status in UNFINISHED_STATUSES for member in members):
                 job.after_group = None
-        if job.awaits_jobs:
-            statuses = {status for _, status in self._predecessor_statuses(job)}
-            # A follower that has already run once ignores deleted predecessors.
-            if job.claims:
-                statuses.discard("removed")
-            if statuses & {"failed", "cancelled", "removed"} and not job.even_if_failed:
+        if job.awaits_jobs and self._get_verdict(job) != "wait":
+            self._follow_holders(job, self.jobs.values())
+            verdict = self._get_verdict(job)
+            if verdict == "cancel":
                 self._finish(job, "cancelled")
                 job.cancelled_for_predecessor = True
                 return True
-            job.awaits_jobs = bool(statuses & set(UNFINISHED_STATUSES))
+            job.awaits_jobs = verdict == "wait"
         return False
+
+    def _get_verdict(self, job):
+        """Return whether a follower has to "wait", or may "start", or whether to "cancel" it."""
+        statuses = {status for _, status in self._predecessor_statuses(job)}
+        # A follower that has already run once ignores deleted predecessors.
+        if job.claims:
+            statuses.discard("removed")
+        if statuses & {"failed", "cancelled", "removed"} and not job.even_if_failed:
+            return "cancel"
+        return "wait" if statuses & set(UNFINISHED_STATUSES) else "start"
+
+    def _follow_holders(self, job, others):
+        """Make the job follow those of `others` that do the work of its groups' skipped members."""
+        job.after += [
+            other.name
+            for other in others
+            if other.skipped_in & {*job.after}
+            and other.name not in (job.name, *job.after)
+        ]
 
     def _predecessor_statuses(self, job):
         """Return (name, status) for each predecessor of the job.
@@ -1824,6 +1855,7 @@ class Model:
                 name
                 for name, other in self.jobs.items()
                 if other.group == name_or_group
+                or (name_or_group in other.skipped_in and name in job.after)
             ]
             for name in members if isinstance(name_or_group, str) else [name_or_group]:
                 pair = name, self.jobs[name].status if name in self.jobs else "removed"

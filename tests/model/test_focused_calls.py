@@ -148,6 +148,27 @@ def test_duplicates_that_ask_for_no_rerun(features, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+def test_members_that_are_duplicates(seed):
+    rng = random.Random(seed)
+    calls = SeededCalls(["groups", rng.choice(["tasks", "after", "expires"])])
+    weights = RETRY_WEIGHTS | {"dispatch": 20, "dispatch_many": 4, "chain": 0}
+    with shrinking_comparison() as comparison:
+        for _ in range(40):
+            call_ = calls.draw_call(rng, comparison.model, weights)
+            for spec in call_.arguments.get("specs", [call_.arguments]):
+                if "name" not in spec or spec.keys() & {"after", "after_group"}:
+                    continue
+                if rng.random() < 0.3:
+                    spec["after"] = [rng.choice("gh")]
+                    spec.pop("group", None)
+                else:
+                    spec["group"] = rng.choice("gh")
+                    spec["dedup"] = {"id": rng.choice("abc")}
+                    spec["dedup"] |= rng.choice([{}, {}, {"ttl": 930}])
+            comparison.step(call_)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_backlogs_take_turns(seed):
     rng, names = random.Random(seed), count(1)
     shares = [("s", 1), ("t", 1), ("u", 2), ("v", 3)]

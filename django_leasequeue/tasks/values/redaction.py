@@ -542,9 +542,12 @@ def get_arguments_by_name(
 
 
 def _has_stored_row_or_record(value: Any) -> bool:
-    """Return whether a value holds the stored form of a record or a row."""
+    """Return whether a value holds the stored form of a record, a row or a dict."""
     stored = iter_instances(value, typed_json.AnnotatedValue)
-    return any(type(each.value) is dict or read_row(each) for each in stored)
+    return any(
+        type(each.value) is dict or typed_json.holds_pairs(each) or read_row(each)
+        for each in stored
+    )
 
 
 def _unfreeze(value: Any) -> Any:
@@ -552,7 +555,8 @@ def _unfreeze(value: Any) -> Any:
     if type(value) is frozendict:
         value = dict(value)
     elif type(value) is typed_json.AnnotatedValue and value.type_name == "frozendict":
-        value = value.value
+        pairs = typed_json.AnnotatedValue("dict", value.value)
+        value = pairs if typed_json.holds_pairs(value) else value.value
     return map_items(value, lambda _, item: _unfreeze(item))
 
 

@@ -320,7 +320,7 @@ def charge_in_second_run(context, who):
 
 
 def charge_in_loop(context, who):
-    context.each("cards", [who], CALLS.append)
+    context.each("cards", [who], lambda card: CALLS.append(card))
     return who
 
 

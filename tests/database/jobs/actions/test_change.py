@@ -81,7 +81,8 @@ def without_times(differences):
     ],
 )
 def test_only_given_fields_change(expected, was):
-    job, other = JobFactory(keyed=True, attempts=1), JobFactory()
+    context = {"parameters": ["a", "b"]}
+    job, other = JobFactory(keyed=True, attempts=1, trace_context=context), JobFactory()
     before, of_other = row(job), row(other)
     assert nonempty_fields(queryset_for(job).change(**expected)) == {
         "changed": {job.pk}

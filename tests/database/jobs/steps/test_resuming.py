@@ -127,13 +127,14 @@ def test_cancelled_job_continues_and_succeeded_job_starts_over(work):
         job.retry()
         job.signal("address")
         assert (outcomes(), work) == (["succeeded"], ["paid"])
-        job.retry()
+        job.retry(keep_steps=False)
         assert (outcomes(), work) == (["snoozed"], ["paid", "paid"])
     assert keys[0] == keys[1] != keys[2]
 
 
 def test_job_that_regains_its_dedup_id_continues(failed):
     select(failed).update(released_dedup_id="order")
+    JobFactory(failed=True, dedup_id="order", args=failed.args, kwargs=failed.kwargs)
     failed.resume()
     assert failed.dedup_id == "order"
     assert outcomes() == ["succeeded"]

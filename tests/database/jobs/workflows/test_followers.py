@@ -326,7 +326,7 @@ def test_finished_follower_is_retried_without_predecessor(collect):
     )
     run_jobs()
     Job.objects.filter(pk=first.pk).remove()
-    Job.objects.finished().retry()
+    Job.objects.finished().retry(keep_steps=False)
     run_jobs(raises=False)
     assert state(plain) == "succeeded"
     assert row(reader)["errors"][-1]["exception_class"].endswith("JobGone")
@@ -336,7 +336,7 @@ def test_follower_snoozes_while_predecessor_is_retried(two_predecessors, collect
     job, _ = collect.using(after=two_predecessors, priority=1).dispatch()
     for claimed in claim():
         settle_and_unblock(claimed)
-    Job.objects.filter(pk=claimed.id).retry()
+    Job.objects.filter(pk=claimed.id).retry(keep_steps=False)
     assert run_jobs(through=60)[0].word == "snoozed"
     assert job.wait(0) == [7, 2]
 

@@ -169,8 +169,9 @@ def test_replacing_duplicate_brings_its_parameters():
 
 
 @pytest.mark.server
-def test_rerun_is_refused_beside_moved_arguments():
-    dedup = Dedup("purge", replace=True, rerun=True)
+@pytest.mark.parametrize("rerun", [True, False])
+def test_rerun_is_refused_beside_moved_arguments(rerun):
+    dedup = Dedup("purge", replace=True, rerun=rerun)
     with deploy("first", dedup=dedup) as task:
         job = task.dispatch(7, True).job
         claim()
@@ -179,7 +180,7 @@ def test_rerun_is_refused_beside_moved_arguments():
         deploy("inserted", dedup=dedup) as task,
         pytest.raises(TypeError, match=f"{MOVED}. Dispatch again once job {job.pk}"),
     ):
-        task.dispatch(7, False, True)
+        task.dispatch(7, True)
     assert row(job) == before
 
 

@@ -369,6 +369,25 @@ def test_spec_keeps_only_a_reference(effect):
     assert [job.wait(0) for job, _ in added] == [["old"]] * 3
 
 
+def test_refusal_of_a_spec_names_the_model(effect):
+    @dataclass
+    class Basket:
+        effect: Effect
+
+    def function(plain=None, group: Group | None = None, basket: Basket | None = None):
+        pass
+
+    with named(function) as task:
+        for spec, message in [
+            (task.spec(effect), "name Effect at that place"),
+            (task.spec(group=effect), "a value of type Effect where"),
+            (task.spec(basket=Basket(effect)), "a row, such as this Effect"),
+            (task.using(meta={"row": effect}).spec(), "use its primary key"),
+        ]:
+            with pytest.raises(TypeError, match=message):
+                Job.objects.dispatch_many([spec])
+
+
 def test_workflow(effect):
     def rename(effect: Effect):
         effect.name = "renamed"
