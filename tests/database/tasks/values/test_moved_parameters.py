@@ -184,6 +184,14 @@ def test_rerun_is_refused_beside_moved_arguments(rerun):
     assert row(job) == before
 
 
+def test_steps_are_not_kept_beside_moved_arguments_of_a_rerun():
+    with deploy("first") as task:
+        task.dispatch(7, True)
+    Job.objects.update(rerun=True, next_args=[8, True], next_kwargs={})
+    with deploy("inserted"), pytest.raises(TypeError, match=f"{MOVED}.*start over"):
+        Job.objects.all().change(args=[7, False, True], kwargs={}, keep_steps=True)
+
+
 # --- Schedules
 
 
