@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 from django_leasequeue.utils.parsing import AmbiguousInput
 
 
-def as_validation_error(error: Exception, hint: Any) -> ValidationError:
+def as_validation_error(error: Exception | None, hint: Any) -> ValidationError:
     """Return a field's error for a parser's. `hint` says what to enter."""
     if isinstance(error, AmbiguousInput):
         return ValidationError(str(error), code="ambiguous")

@@ -2,19 +2,28 @@
 
 from collections.abc import Iterable
 from copy import copy
+from json import JSONDecodeError
 from typing import Any
 
 from django import forms
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin.hidden_data import hide_whole_values
+from django_leasequeue.admin.input_errors import as_validation_error
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.values.redaction import Redaction, get_arguments_by_name
+from django_leasequeue.tasks.values.redaction import (
+    REDACTED_PLACEHOLDER,
+    Redaction,
+    get_arguments_by_name,
+)
 from django_leasequeue.utils.parsing import parse_json
+
+#: The JSON in place of a forgotten value. "[hidden]" would make a schedule keep its old value.
+FORGOTTEN = '"[enter again]"'
 
 
 def forget_typed_secrets(form: forms.BaseForm, task_names: Iterable[str]) -> None:
-    """Replace what these tasks hide with the placeholder, before a bound form is shown again."""
+    """Replace what these tasks hide with FORGOTTEN, before a bound form is shown again."""
     texts = {
         name: text
         for name in ("args", "kwargs")
@@ -23,11 +32,14 @@ def forget_typed_secrets(form: forms.BaseForm, task_names: Iterable[str]) -> Non
     if not texts:
         return
     typed: dict[str, Any] = {"args": [], "kwargs": {}}
+    slips: dict[str, Exception] = {}
     for name, text in texts.items():
         try:
             value = parse_json(text)
-        except ValueError:
+        except ValueError as error:
             value = None
+            if isinstance(error, JSONDecodeError):
+                slips[name] = error
         typed[name] = value if isinstance(value, type(typed[name])) else None
     redactions = [*filter(None, (_get_redaction(n, **typed) for n in task_names))]
     shown = typed
@@ -38,14 +50,17 @@ def forget_typed_secrets(form: forms.BaseForm, task_names: Iterable[str]) -> Non
         if typed[name] is None:
             # Nothing says which part is secret, and the error's message may quote it.
             errors.pop(name, None)
-            value = form.initial.get(name)
-            text = _("This hidden value is not valid. Enter it again.")
-        elif repr(value := shown[name]) != repr(typed[name]):
-            text = _("Enter this hidden value again.")
+            text = FORGOTTEN
+            hint = _("This hidden value is not valid. Enter it again.")
+            form.add_error(name, as_validation_error(slips.get(name), hint))
+        elif repr(shown[name]) != repr(typed[name]):
+            text = form.fields[name].prepare_value(shown[name])
+            text = text.replace(f'"{REDACTED_PLACEHOLDER}"', FORGOTTEN)
+            if not form.has_error(name, "forgotten"):
+                form.add_error(name, _("Enter this hidden value again."))
         else:
             continue
-        data[form.add_prefix(name)] = form.fields[name].prepare_value(value)  # type: ignore[index]
-        form.add_error(name, text)
+        data[form.add_prefix(name)] = text  # type: ignore[index]
     form.data = data
 
 

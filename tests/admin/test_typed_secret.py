@@ -57,14 +57,24 @@ def submit_invalid(request, admin_client, task):
 def test_only_the_secret_is_forgotten(submit_invalid):
     other_error = {"priority": "x", "cap": "x"}
     html = submit_invalid(args=json.dumps(["zoe", SECRET]), **other_error)
-    assert '["zoe", "[hidden]"]' in html and AGAIN in html
+    assert '["zoe", "[enter again]"]' in html and AGAIN in html
     assert SECRET not in html
     kwargs = json.dumps({"user": "zoe", "login": {"password": SECRET}})
     html = submit_invalid(kwargs=kwargs, **other_error)
-    assert '{"user": "zoe", "login": "[hidden]"}' in html and AGAIN in html
+    assert '{"user": "zoe", "login": "[enter again]"}' in html and AGAIN in html
     assert SECRET not in html
     html = submit_invalid(kwargs='{"user": "zoe"}', **other_error)
     assert '{"user": "zoe"}' in html and AGAIN not in html
+
+
+def test_forgotten_secret_has_to_be_entered_again(submit_invalid):
+    """With "[hidden]" in its place, a schedule would be saved with its old secret."""
+    html = submit_invalid(args='["zoe", "[enter again]"]')
+    assert '["zoe", "[enter again]"]' in html and html.count(AGAIN) == 1
+
+
+def test_slip_is_reported_at_its_position(submit_invalid):
+    assert "line 1, column 15" in submit_invalid(kwargs='{"user": "zoe",}')
 
 
 def test_invalid_arguments_are_not_quoted(submit_invalid):

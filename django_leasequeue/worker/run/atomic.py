@@ -172,12 +172,13 @@ class AtomicTaskRun:
         transaction_renewal.renew_lease_if_due(self.job, self.context)
         pause = _INITIAL_BACKOFF_SECONDS
         deadline = clock.now() + _MAX_WAIT_FOR_JOB_ROW_SECONDS
+        task = self.lifecycle.task
         while True:
             settled = self.settle(self.job, self.outcome, self.using)
             if settled.write_status is not SettleStatus.BUSY:
                 return settled
-            # A job that can't be repeated has nothing to gain from a rollback.
-            if clock.now() >= deadline and self._may_repeat():
+            # A rollback fails a job that can't be repeated, so that takes a likely deadlock.
+            if clock.now() >= deadline and (self._may_repeat() or task.takes_rows):
                 raise JobRowLocked(
                     "The task was rolled back, because another transaction has locked its "
                     "job's row, and may be waiting for a row that the task had locked."

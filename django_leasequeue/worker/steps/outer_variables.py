@@ -12,6 +12,8 @@ from operator import is_
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any
 
+from asgiref.sync import SyncToAsync
+
 _WATCHED_TYPES = (CellType, dict, list, set, deque, tuple)
 # A larger variable is compared less often, so that an item costs this many comparisons.
 _MEMBERS_PER_ITEM = 100
@@ -27,10 +29,11 @@ class OuterVariables:
         self._calls = 0
 
     def find_changed(self, is_last: bool) -> str | None:
-        """Return the name of a changed variable. Call this after each item, and at the end."""
+        """Return the name of a changed variable. Call this after each item, and on leaving."""
         calls, self._calls = self._calls, self._calls + 1
         for snapshot in self._snapshots:
-            if (is_last or calls % snapshot.interval == 0) and snapshot.has_changed():
+            is_due = snapshot.interval > 1 if is_last else not calls % snapshot.interval
+            if is_due and snapshot.has_changed():
                 return snapshot.name
         return None
 
@@ -88,14 +91,15 @@ def _find_captured(function: Any, seen: set[object]) -> Iterator[tuple[str, obje
         yield from _find_captured(function.func, seen)
     elif type(function) in (BuiltinMethodType, MethodType):
         yield f"the object of {function.__name__}()", function.__self__
+    elif type(function) is SyncToAsync:
+        yield from _find_captured(inspect.unwrap(function), seen)
     elif type(function) is FunctionType and function not in seen:
         seen.add(function)
         # The variables of a decorator don't belong to the task.
-        function = inspect.unwrap(function)
-        if (
-            type(function) is not FunctionType
-            or "<locals>" not in function.__qualname__
-        ):
+        if (wrapped := inspect.unwrap(function)) is not function:
+            yield from _find_captured(wrapped, seen)
+            return
+        if "<locals>" not in function.__qualname__:
             return
         defaults = function.__defaults__, function.__kwdefaults__
         if any(defaults):
@@ -106,7 +110,7 @@ def _find_captured(function: Any, seen: set[object]) -> Iterator[tuple[str, obje
             # The task's other inner functions may change its variables too.
             for value in _get_members(cell):
                 if (
-                    type(value) is FunctionType
+                    type(value) in (FunctionType, SyncToAsync)
                     and value.__module__ == function.__module__
                 ):
                     yield from _find_captured(value, seen)

@@ -60,10 +60,11 @@ def test_endless_generator_is_refused(make_spec, setting, is_async):
         lambda n: add.spec([{"id": n, "count": 2} for _ in range(100)], 1),
         lambda n: add.spec([*range(1_000, 1_500)], 1),
         lambda n: add.spec(f"{n:2000}", 1),
+        lambda n: add.using(dedup=f"{n}").spec(f'{n}, "[a]", {{b}}' * 200, 1),
         lambda n: add.using(dedup=f"order:{n}").spec(n, 1),
         lambda n: add.using(meta={"a": [{"id": n} for _ in range(50)]}).spec(n, 1),
     ],
-    ids=["dicts", "numbers", "text", "dedup", "meta"],
+    ids=["dicts", "numbers", "text", "csv", "dedup", "meta"],
 )
 def test_limit_of_bytes_is_close_to_the_memory_taken(make_spec, settings):
     settings.LEASEQUEUE = {"MAX_DISPATCH_BYTES": (limit := 1_000_000)}

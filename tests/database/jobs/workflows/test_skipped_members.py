@@ -152,8 +152,9 @@ def test_dispatches_that_cannot_see_each_other(report):
     assert follower.wait(0) == [2, 4]
 
 
-def test_running_follower_does_not_come_to_wait_for_itself(report):
-    follower = report.using(after=Group("g"), dedup="id").dispatch().job
+@each_way_to_follow
+def test_running_follower_does_not_come_to_wait_for_itself(report, follow):
+    follower = report.using(**follow, dedup="id").dispatch().job
     [claimed] = claim()
     report.using(group="g", dedup="id").dispatch()
     settle_with_retry(claimed)

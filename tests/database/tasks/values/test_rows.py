@@ -5,6 +5,7 @@ import pickle
 import weakref
 from dataclasses import dataclass
 from datetime import date
+from itertools import cycle
 from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import ANY
@@ -240,8 +241,10 @@ def write_to_default(settings, **methods):
 def test_row_of_a_replica_is_fetched_from_the_primary(
     effect, settings, monkeypatch, sign
 ):
+    replicas = cycle(["default", "default", "other"])
+
     def db_for_read(model, **hints):
-        return "other" if model is Effect else None
+        return next(replicas) if model is Effect else None
 
     def allow_relation(*rows):
         return {row._state.db for row in rows} == {"default", "other"}
@@ -257,9 +260,12 @@ def test_row_of_a_replica_is_fetched_from_the_primary(
     assert stale._state.db == "other"
 
 
-def test_row_that_the_routers_would_exchange_for_another_is_refused(effect, settings):
+@pytest.mark.parametrize("allows", [None, True])
+def test_row_that_the_routers_would_exchange_for_another_is_refused(
+    effect, settings, allows
+):
     archived = Effect.objects.using("other").create(pk=effect.pk, name="archived")
-    write_to_default(settings)
+    write_to_default(settings, allow_relation=lambda *_: allows)
     assert RowReference(Effect, effect.pk, "default") != archived
     with named(get_name) as task:
         job = task.dispatch(effect).job

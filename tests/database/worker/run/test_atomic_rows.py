@@ -167,6 +167,28 @@ def test_task_gives_way_to_a_request_that_holds_its_job(effect, monkeypatch):
     assert Effect.objects.values_list("name", "pid").get() == ("changed", 1)
 
 
+def test_task_that_cannot_be_repeated_gives_way_if_it_takes_rows(effect, monkeypatch):
+    monkeypatch.setattr(atomic, "_MAX_WAIT_FOR_JOB_ROW_SECONDS", 0)
+    # The failure can be stored only once the request has let go of the job.
+    build = atomic.failed_attempt_outcome
+    monkeypatch.setattr(
+        atomic, "failed_attempt_outcome", lambda *args: request.commit() or build(*args)
+    )
+
+    def function(effect: Effect):
+        request.do(lock, job)
+
+    with (
+        atomic_task(function, max_recoveries=0, max_attempts=1) as task,
+        open_request() as request,
+    ):
+        job = task.dispatch(effect).job
+        run_job(job.pk)
+    job.refresh_from_db()
+    assert job.status == "failed"
+    assert job.errors[-1]["exception_class"].endswith("JobRowLocked")
+
+
 def test_task_that_cannot_be_repeated_keeps_waiting_for_its_job(monkeypatch):
     monkeypatch.setattr(atomic, "_MAX_WAIT_FOR_JOB_ROW_SECONDS", 0)
     # The pause between two polls is the only place that draws a random number.

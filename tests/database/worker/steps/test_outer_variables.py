@@ -7,10 +7,11 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import transaction
 from django.utils.functional import SimpleLazyObject
 
-from django_leasequeue.exceptions import JobFailed
+from django_leasequeue.exceptions import JobFailed, Snooze
 from django_leasequeue.models import Job, Step
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.steps import outer_variables
@@ -91,16 +92,22 @@ def test_function_that_changes_no_variable_is_accepted(kind):
     finish(lambda context: context.each("items", [1, 2], function))
 
 
-@pytest.mark.parametrize("is_coroutine", [False, True])
-def test_async_loop_is_refused_even_if_the_task_catches_the_refusal(is_coroutine):
+@pytest.mark.parametrize("kind", ["coroutine", "method", "sync_to_async"])
+def test_async_loop_is_refused_even_if_the_task_catches_the_refusal(kind):
     async def task(context):
         found = []
 
         async def note(item):
             found.append(item)
 
+        in_thread = sync_to_async(lambda item: found.append(item))
+        functions = {
+            "coroutine": note,
+            "method": found.append,
+            "sync_to_async": in_thread,
+        }
         with suppress(Exception):
-            await context.aeach("items", [1], note if is_coroutine else found.append)
+            await context.aeach("items", [1], functions[kind])
 
     with pytest.raises(JobFailed, match=r"StepRefused.*has changed"):
         finish(task)
@@ -152,6 +159,26 @@ def test_job_continues_with_a_plain_for_and_has_the_whole_total():
         job.retry()
         run_jobs()
         assert (job.wait(), service.calls) == (75, ["a", "b", "c"])
+
+
+@pytest.mark.parametrize("end", [Snooze(1), ConnectionError(), "sleep"], ids=repr)
+def test_large_variable_is_compared_if_the_run_ends_early(end):
+    def task(context):
+        totals = dict.fromkeys(range(1000), 0)
+
+        def add(item):
+            totals[0] += item == 1
+            if item == 3:
+                if end != "sleep":
+                    raise end
+                context.sleep("pause:3", 1)
+
+        context.each("items", range(5), add)
+
+    with job_of(task, max_attempts=3) as job:
+        [run] = run_jobs(raises=False)
+    assert run.word == "failed" and "changed 'totals'" in run.job.errors[-1]["message"]
+    assert Step.objects.get(job=job, name="loop:items").result["done"] == 3
 
 
 def test_large_variable_is_compared_rarely_but_always_at_the_end(monkeypatch):
