@@ -18,7 +18,7 @@ from django_leasequeue.exceptions import (
 from django_leasequeue.worker.interruption.termination import RunTerminated
 from django_leasequeue.worker.patches.programs import may_work_for_job
 
-EndRun._may_be_in_run = staticmethod(may_work_for_job)
+EndRun._detect_runs_with(may_work_for_job)
 
 # Exceptions with which a task controls its job's outcome. If an exception group
 # contains several, the one listed first wins.

@@ -241,7 +241,9 @@ def test_pause_that_ends_in_simulated_time_stays_ended():
 
 def test_atomic_task_pauses_from_its_callback(pausing_tasks):
     pausing.throttled_atomic.using(queue="mail").dispatch()
-    assert [run.word for run in run_jobs(through=HOUR / 2)] == ["to be retried"]
+    assert [run.word for run in run_jobs(through=HOUR / 2, raises=False)] == [
+        "to be retried"
+    ]
     assert Queue.objects.paused().get().name == "mail"
 
 

@@ -168,8 +168,9 @@ def test_old_functions_are_not_forwarded_to_new_tasks():
     assert "its body" not in steps
     with temporary_task(raising(Retry()), name="charge") as charge:
         assert charge.dispatch().job.status == "pending"
-        with pytest.raises(Retry), contextlib.suppress(Exception):
+        with pytest.raises(Retry) as caught:
             charge()
+    assert isinstance(caught.value, Exception)
 
 
 def test_task_sees_the_row_as_it_is_when_it_runs():

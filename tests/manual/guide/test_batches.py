@@ -105,7 +105,7 @@ def test_order_survives_a_failed_attempt(carrier):
     carrier.before_answers = [succeed, fail]
     with moving_clock() as clock:
         clock.move(11)
-        assert [run.word for run in run_jobs()] == ["to be retried"]
+        assert [run.word for run in run_jobs(raises=False)] == ["to be retried"]
         carrier.add_event(1, 150)
         assert [run.word for run in run_jobs(through=60)] == ["succeeded"]
     assert carrier.batches == [list(range(100)), list(range(100, 151))]
@@ -131,7 +131,7 @@ def test_batch_is_sent_again_with_the_same_ids_if_the_deletion_is_lost(page):
     page.shop.tasks.add_event(1, "a")
     Job.objects.all().run_now()
     with mock.patch("django.db.models.QuerySet.delete", side_effect=OSError):
-        run_jobs()
+        run_jobs(raises=False)
     run_jobs(through=60)
     assert send.mock_calls == [mock.call({1: "a"})] * 2
 

@@ -29,7 +29,7 @@ def test_the_attempts_outlast_an_hour(page):
     create_label.side_effect = ConnectionError("The carrier is down.")
     page.run()
     with moving_clock():
-        assert run_jobs(through=3600)[-1].word == "to be retried"
+        assert run_jobs(through=3600, raises=False)[-1].word == "to be retried"
         assert run_jobs(through=3600, raises=False)[-1].word == "failed"
     assert create_label.call_count == 10
 
@@ -84,7 +84,7 @@ def test_order_is_marked_only_after_the_last_attempt(page):
     page.shop.shipping.create_label.side_effect = OSError
     orders = page.shop.models.Order.objects
     page.shop.tasks.ship_order.dispatch(order_id=42)
-    run_jobs()
+    run_jobs(raises=False)
     assert orders.get().status == "placed"
     run_jobs(through=3600, raises=False)
     assert orders.get().status == "failed"

@@ -128,7 +128,7 @@ def test_wrong_mailing(page):
     append_to_module("tasks", MAIL_TASKS)
     tasks = page.shop.tasks
     tasks.send_newsletter.dispatch(7)
-    run_jobs()
+    run_jobs(raises=False)
     pause, cancel_and_resume, list_unsent = page.blocks("A wrong mailing")
     pause.run()
     Job.objects.dispatch_many([tasks.send_newsletter.spec(pk) for pk in (8, 9)])

@@ -21,7 +21,7 @@ def sign_up(manual):
 def test_the_mail_is_sent_after_an_outage(sign_up, mailoutbox):
     sign_up()
     with mock.patch.object(User, "email_user", side_effect=SMTPServerDisconnected):
-        run_jobs()
+        run_jobs(raises=False)
     run_jobs(through=60)
     assert [message.to for message in mailoutbox] == [["ann@example.com"]]
 

@@ -147,7 +147,7 @@ def test_expired_job_refuses_a_signal():
 
 def test_early_signal_does_not_make_new_arguments_reset_the_attempts():
     job = tasks.wait.dispatch("not a timeout").job
-    assert outcomes() == ["to be retried"]
+    assert outcomes(raises=False) == ["to be retried"]
     job.signal("approval")
     Job.objects.all().change(args=[DAY])
     assert (row(job)["round"], row(job)["attempts"]) == (1, 1)
