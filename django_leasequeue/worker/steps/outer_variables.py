@@ -12,8 +12,6 @@ from operator import is_
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any
 
-from asgiref.sync import SyncToAsync
-
 _WATCHED_TYPES = (CellType, dict, list, set, deque, tuple)
 # A larger variable is compared less often, so that an item costs this many comparisons.
 _MEMBERS_PER_ITEM = 100
@@ -91,14 +89,11 @@ def _find_captured(function: Any, seen: set[object]) -> Iterator[tuple[str, obje
         yield from _find_captured(function.func, seen)
     elif type(function) in (BuiltinMethodType, MethodType):
         yield f"the object of {function.__name__}()", function.__self__
-    elif type(function) is SyncToAsync:
+    elif _is_wrapper(function):
+        # The variables of a decorator don't belong to the task.
         yield from _find_captured(inspect.unwrap(function), seen)
     elif type(function) is FunctionType and function not in seen:
         seen.add(function)
-        # The variables of a decorator don't belong to the task.
-        if (wrapped := inspect.unwrap(function)) is not function:
-            yield from _find_captured(wrapped, seen)
-            return
         if "<locals>" not in function.__qualname__:
             return
         defaults = function.__defaults__, function.__kwdefaults__
@@ -109,8 +104,12 @@ def _find_captured(function: Any, seen: set[object]) -> Iterator[tuple[str, obje
             yield repr(name), cell
             # The task's other inner functions may change its variables too.
             for value in _get_members(cell):
-                if (
-                    type(value) in (FunctionType, SyncToAsync)
-                    and value.__module__ == function.__module__
-                ):
+                is_function = type(value) is FunctionType or _is_wrapper(value)
+                if is_function and value.__module__ == function.__module__:
                     yield from _find_captured(value, seen)
+
+
+def _is_wrapper(value: object) -> bool:
+    """Return whether a decorator, such as sync_to_async(), has put this in a function's place."""
+    # Avoid getattr(), which evaluates lazy objects.
+    return callable(inspect.getattr_static(value, "__wrapped__", None))
