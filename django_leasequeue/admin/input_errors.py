@@ -10,7 +10,7 @@ from django_leasequeue.utils.parsing import AmbiguousInput
 
 
 def as_validation_error(error: Exception | None, hint: Any) -> ValidationError:
-    """Return a field's error for a parser's. `hint` says what to enter."""
+    """Convert a parser's error into a ValidationError. `hint` says what to enter."""
     if isinstance(error, AmbiguousInput):
         return ValidationError(str(error), code="ambiguous")
     if isinstance(error, JSONDecodeError):

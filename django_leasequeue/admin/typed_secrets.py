@@ -32,14 +32,14 @@ def forget_typed_secrets(form: forms.BaseForm, task_names: Iterable[str]) -> Non
     if not texts:
         return
     typed: dict[str, Any] = {"args": [], "kwargs": {}}
-    slips: dict[str, Exception] = {}
+    syntax_errors: dict[str, Exception] = {}
     for name, text in texts.items():
         try:
             value = parse_json(text)
         except ValueError as error:
             value = None
             if isinstance(error, JSONDecodeError):
-                slips[name] = error
+                syntax_errors[name] = error
         typed[name] = value if isinstance(value, type(typed[name])) else None
     redactions = [*filter(None, (_get_redaction(n, **typed) for n in task_names))]
     shown = typed
@@ -52,7 +52,7 @@ def forget_typed_secrets(form: forms.BaseForm, task_names: Iterable[str]) -> Non
             errors.pop(name, None)
             text = FORGOTTEN
             hint = _("This hidden value is not valid. Enter it again.")
-            form.add_error(name, as_validation_error(slips.get(name), hint))
+            form.add_error(name, as_validation_error(syntax_errors.get(name), hint))
         elif repr(shown[name]) != repr(typed[name]):
             text = form.fields[name].prepare_value(shown[name])
             text = text.replace(f'"{REDACTED_PLACEHOLDER}"', FORGOTTEN)

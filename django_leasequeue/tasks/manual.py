@@ -25,7 +25,6 @@ from django_leasequeue.tasks.values.arguments import dump_typed_arguments
 from django_leasequeue.tasks.values.choices import Choice, get_namespace
 from django_leasequeue.tasks.values.conversion import find_annotated_value
 from django_leasequeue.tasks.values.redaction import reject_redacted_placeholder
-from django_leasequeue.utils import user_code
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import JobQuerySet
@@ -55,9 +54,7 @@ class ManualTask:
     @cached_property
     def signature(self) -> inspect.Signature:
         """The parameters for which the user gives arguments."""
-        if self._function is self.options.func:
-            return self.options.signature
-        return user_code.get_signature(self._function)
+        return self.options.receiving_signature
 
     @cached_property
     def annotations(self) -> TaskAnnotations:

@@ -177,7 +177,8 @@ class AtomicTaskRun:
             settled = self.settle(self.job, self.outcome, self.using)
             if settled.write_status is not SettleStatus.BUSY:
                 return settled
-            # A rollback fails a job that can't be repeated, so that takes a likely deadlock.
+            # A rollback fails a job that can't be repeated, so it gives way only if it
+            # has locked rows.
             if clock.now() >= deadline and (self._may_repeat() or task.takes_rows):
                 raise JobRowLocked(
                     "The task was rolled back, because another transaction has locked its "
